@@ -51,7 +51,7 @@ BASELINES_DEBIAN := redis-server redis-tools libjemalloc2 liblzf1 libatomic1 lib
 # The rivals of the serving benchmark, and what they need beyond vLLM's environment. They are installed without their
 # other dependencies, which are built for CUDA.
 # Mooncake 0.3.14 is only published for CUDA. It runs without a GPU, given CUDA's runtime and the stub of its driver.
-RIVALS := lmcache==0.5.7.post1 mooncake-transfer-engine==0.3.14 $(NIXL) $(subst -cu12,,$(NIXL))
+RIVALS := lmcache==0.5.7.post1 mooncake-transfer-engine==0.3.14 ai-dynamo-runtime==1.6.1 $(NIXL) $(subst -cu12,,$(NIXL))
 RIVALS_NEED := aiofile==3.12.3 aiofiles==25.1.0 caio==1.0.0 nvtx==0.2.17 opentelemetry-exporter-prometheus==0.67b1 \
 	redis==8.2.1 nvidia-cuda-runtime-cu12==12.9.79
 RIVALS_DEBIAN := libibverbs1 ibverbs-providers libnl-3-200 libnl-route-3-200 libnuma1

@@ -103,7 +103,10 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[
     ):
         parser.error(f"--out: {options.out} has runs of another machine: use a new folder")
     if not (runs := plan_runs(systems, workloads, seeds, options.scale, testbed)):
-        parser.error("the workload kill needs kvmesh-router, drain kvmesh-pd, and disaggregated kvmesh-pd or nixl-pd")
+        parser.error(
+            "the workload kill needs kvmesh-router, drain kvmesh-pd, disaggregated kvmesh-pd or nixl-pd, "
+            "and agents-replace a system without Dynamo"
+        )
 
     python = Path(os.environ.get("KVMESH_VLLM") or Path(sys.prefix, "vllm/bin/python")).absolute()
     model = long_model = Path()

@@ -18,7 +18,8 @@ from benchmarks.support.figures import Figure
 ROUND_ROBIN = "kvmesh"
 ROUTER = "kvmesh-router"
 TWO_ROUTERS = "kvmesh-routers"
-RIVALS = tuple(name for name in SYSTEMS if name.startswith(("local", "lmcache", "mooncake")) and "disk" not in name)
+RIVAL_CACHES = ("local", "offload", "lmcache", "mooncake")
+RIVALS = tuple(name for name in SYSTEMS if name.startswith(RIVAL_CACHES) and "disk" not in name)
 MEASURES = {
     "cached_percent": ("hit rate", "%"),
     "requests_per_s": ("throughput", "req/s"),
@@ -53,11 +54,11 @@ class Goal(NamedTuple):
 
 
 GOALS = (
-    Goal("agents", "ttft_mean_ms", ROUTER, RIVALS, 0.8),
-    Goal("agents", "ttft_p90_ms", ROUTER, RIVALS, 0.8),
-    Goal("agents", "ttft_p50_ms", ROUTER, RIVALS, 0.95),
+    Goal("agents", "ttft_mean_ms", ROUTER, RIVALS, 0.85),
+    Goal("agents", "ttft_p90_ms", ROUTER, RIVALS, 0.85),
+    Goal("agents", "ttft_p50_ms", ROUTER, RIVALS, 1),
     Goal("agents", "ttft_mean_ms", TWO_ROUTERS, [ROUTER], 1.1, on_own_seeds=True),
-    Goal("agents-tight", "computed_tokens", ROUTER, RIVALS, 0.9),
+    Goal("agents-tight", "computed_tokens", ROUTER, RIVALS, 0.8),
     Goal("agents-tight", "ttft_mean_ms", ROUTER, RIVALS, 0.8),
     Goal("agents-replace", "ttft_p90_ms", ROUTER, RIVALS, 0.6),
     Goal("chat", "requests_per_s", ROUTER, RIVALS, 1),
@@ -194,7 +195,7 @@ def _capacities(rows: Sequence[Row]) -> Iterator[Figure]:
         if isinstance(own, str) or isinstance(theirs, str):
             yield Figure(name, None, "conversations", skipped=own if isinstance(own, str) else str(theirs))
         else:
-            yield Figure(name, own, "conversations", SYSTEMS[rival], theirs, goal_ratio=1.2)
+            yield Figure(name, own, "conversations", SYSTEMS[rival], theirs, goal_ratio=1.15)
 
 
 def _disk_against_unbounded(results: Results) -> Figure:

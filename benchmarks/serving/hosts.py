@@ -11,6 +11,8 @@ import os
 import subprocess
 from pathlib import Path
 
+import psutil  # type: ignore[import-untyped]
+
 from benchmarks.serving.processes import HOST, ISOLATED, Processes, RunError
 
 BRIDGE = "serving"
@@ -40,6 +42,10 @@ class Hosts:
 
     def limit_links(self, bits_per_s: float) -> None:
         """Set the bandwidth of the links between hosts, in each direction."""
+
+    def received_bytes(self, node: int) -> int:
+        """The bytes that a host has received from the other hosts; 0 on loopback."""
+        return 0
 
     def close(self) -> None:
         """Delete the hosts' network namespaces, if there are any."""
@@ -79,6 +85,9 @@ class LinkedHosts(Hosts):
         for node, name in enumerate(self._holders.running):
             _run(f"tc qdisc replace dev {name} {limit}")
             self._run_on(node, f"ip link set dev eth0 mtu {mtu_bytes}", f"tc qdisc replace dev eth0 {limit}")
+
+    def received_bytes(self, node: int) -> int:
+        return int(psutil.net_io_counters(pernic=True)[f"host{node}"].bytes_sent)  # the bridge's end of its link
 
     def close(self) -> None:
         self._holders.stop(*self._holders.running)

@@ -37,6 +37,12 @@ EXPECTED_HEADINGS = (
     "The router's expected TTFT against the observed one: means, in ms",
     EXPECTED_LAYOUT.format("system", "expected", "observed", "error"),
 )
+TURN_LAYOUT = "{:<17} {:>8} {:>8} {:>8}"
+TURN_FIELDS = ("turn_mean_ms", "turn_p50_ms", "turn_p90_ms")
+TURN_HEADINGS = (
+    "A whole turn, from the request to its last token, in ms",
+    TURN_LAYOUT.format("system", "mean", "p50", "p90"),
+)
 TOKENS_LAYOUT = "{:<17} {:>13} {:>10} {:>10} {:>10}"
 TOKENS_HEADINGS = (
     "Computed prompt tokens: in the run, with an unbounded cache, in kvmesh replay",
@@ -63,6 +69,7 @@ def text(report: Mapping[str, Any]) -> str:
 
     lines = [_wrap(report["testbed"], 0)]
     lines += _table(HEADINGS, rows, _run_text)
+    lines += _table(TURN_HEADINGS, measured, _turn_text)
     lines += _table(TOKENS_HEADINGS, [row for row in measured if row["conversations"]], _tokens_text)
     lines += _table(COST_HEADINGS, measured, _cost_text)
     lines += _table(PART_HEADINGS, [row for row in measured if row["median_parts_ms"]], _parts_text)
@@ -76,6 +83,10 @@ def _table(headings: Sequence[str], rows: Sequence[Row], row_text: Callable[[Row
     for (workload, seed), group in itertools.groupby(rows, lambda row: (row["workload"], row["seed"])):
         lines += ["", f"{workload}, seed {seed}: {WORKLOADS[workload].summary}", *map(row_text, group)]
     return lines
+
+
+def _turn_text(row: Row) -> str:
+    return TURN_LAYOUT.format(row["system"], *(f"{row[field]:.0f}" for field in TURN_FIELDS))
 
 
 def _tokens_text(row: Row) -> str:

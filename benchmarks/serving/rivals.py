@@ -1,4 +1,7 @@
-"""The deployments of other projects' connectors, unchanged: LMCache, Mooncake Store and NixlConnector."""
+"""The deployments of other projects' connectors: LMCache, Mooncake Store and NixlConnector.
+
+They are unchanged, except that LMCache waits for its peer reads (`engine.whole_reads`).
+"""
 
 from __future__ import annotations
 
@@ -13,10 +16,12 @@ from typing import Any
 
 from benchmarks.serving.processes import RunError, free_port
 from benchmarks.serving.systems import (
+    ENGINE_MODULES,
     LEAVING_NODE,
     WARM_UP_TIMEOUT_S,
     Connector,
     Deployment,
+    Prompt,
     call_worker,
     complete,
     fetch,
@@ -85,6 +90,7 @@ class RivalDeployment(BehindVllmRouter):
     A system whose name ends with ``-router`` runs behind vllm-router with its cache-aware policy.
     """
 
+    shares_between_hosts = True
     engine_flags = ("--enable-scale-out",)
     """Without this vLLM flag, vllm-router cannot get a prompt's token ids, and silently routes by load alone."""
 
@@ -143,6 +149,8 @@ def check_routes_by_cache(send: Callable[[str], object], served: Callable[[], Co
 class LMCacheDeployment(RivalDeployment):
     """An LMCache server for each engine. They find each other through a coordinator, and transfer peer-to-peer."""
 
+    chunk_tokens = 256
+
     def shut_down_host(self) -> None:
         """Stop the leaving host's engine, then its LMCache server, which deregisters and moves no chunks to peers."""
         super().shut_down_host()
@@ -155,9 +163,10 @@ class LMCacheDeployment(RivalDeployment):
             path.unlink(missing_ok=True)
 
     def _start_services(self) -> None:
-        self._lmcache: list[Any] = [self._installation.python, "-m", "lmcache.cli.main"]
+        self._lmcache: list[Any] = [self._installation.python, "-P", ENGINE_MODULES / "whole_reads.py"]
         self._coordinator_port = free_port()
         command = [*self._lmcache, "coordinator", "--host", self._hosts.hub, "--port", self._coordinator_port]
+        command += ["--chunk-size", self.chunk_tokens]
         self.processes.start("coordinator", command, **self._installation.rival_environment())
 
     def _start_cache(self, node: int) -> Connector:
@@ -183,7 +192,7 @@ class LMCacheDeployment(RivalDeployment):
         return connector, environment
 
     def _cache_flags(self) -> list[str]:
-        return [*LMCACHE_FLAGS]
+        return [*LMCACHE_FLAGS, f"--chunk-size={self.chunk_tokens}"]
 
 
 class LMCacheDiskDeployment(LMCacheDeployment):
@@ -210,13 +219,14 @@ class MooncakeDeployment(RivalDeployment):
     With simulated GPUs, each engine prefers its own segment for saves.
     """
 
-    def fill(self) -> None:
+    def fill(self) -> dict[str, list[Prompt]]:
         """Fill the caches with filler conversations, and wait until Mooncake's leases on their blocks have expired.
 
         Otherwise Mooncake would evict the measured conversations instead of the filler.
         """
-        super().fill()
+        filler = super().fill()
         time.sleep(LEASE_MS / 1000)
+        return filler
 
     def _start_services(self) -> None:
         hub = self._hosts.hub

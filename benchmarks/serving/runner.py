@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import string
 import subprocess
 import sys
 import tempfile
@@ -13,8 +14,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.serving.agents import AgentReplay
+from benchmarks.serving.dynamo import LMCacheBehindDynamo, OffloadingBehindDynamo
 from benchmarks.serving.kvmesh_systems import DisaggregatedDeployment, KVMeshDeployment
 from benchmarks.serving.measurement import Client, Measurement
+from benchmarks.serving.offloading import OffloadingDeployment
 from benchmarks.serving.processes import RunError
 from benchmarks.serving.results import DISAGGREGATING, Run
 from benchmarks.serving.rivals import LMCacheDeployment, LMCacheDiskDeployment, MooncakeDeployment, NixlDeployment
@@ -30,6 +33,9 @@ DEPLOYMENTS: dict[str, type[Deployment]] = {
     "kvmesh": KVMeshDeployment,
     "lmcache": LMCacheDeployment,
     "lmcache-disk": LMCacheDiskDeployment,
+    "lmcache-dynamo": LMCacheBehindDynamo,
+    "offload": OffloadingDeployment,
+    "offload-dynamo": OffloadingBehindDynamo,
     "mooncake": MooncakeDeployment,
     "oracle": OracleDeployment,
     "kvmesh-pd": DisaggregatedDeployment,
@@ -52,6 +58,7 @@ def plan_runs(
         for system in systems
         if workload != "kill" or system == "kvmesh-router"
         if workload != DRAIN or system == "kvmesh-pd"
+        if not (WORKLOADS[workload].replaces_host and "dynamo" in system)
         if (workload in (DISAGGREGATED, DRAIN)) == (system in DISAGGREGATING)
     ]
 
@@ -81,7 +88,7 @@ def run_all(runs: Sequence[Run], installation: Installation, trace: Path | None,
 
 def deployment_of(system: str) -> type[Deployment]:
     """The `Deployment` class that starts the servers for the benchmarked system of this name."""
-    return DEPLOYMENTS.get(system) or DEPLOYMENTS[system.partition("-")[0]]
+    return DEPLOYMENTS.get(system.rstrip(string.digits)) or DEPLOYMENTS[system.partition("-")[0]]
 
 
 def _run_group(

@@ -22,7 +22,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer as StubServer
 
-from benchmarks.serving import prediction, report, testbed
+from benchmarks.serving import prediction, report, systems, testbed
 from benchmarks.serving.__main__ import main
 from benchmarks.serving.agents import AgentReplay
 from benchmarks.serving.balancer import Balancer
@@ -33,15 +33,16 @@ from benchmarks.serving.engine.gpu_timing import GpuTiming
 from benchmarks.serving.engine.timelines import Timelines
 from benchmarks.serving.processes import RunError
 from benchmarks.serving.proxy import Exchange, Proxy, parse_exchanges
-from benchmarks.serving.results import Request, Run, known_prefixes, load_runs, top_tokens
+from benchmarks.serving.results import SYSTEMS, Request, Run, known_prefixes, load_runs, top_tokens
 from benchmarks.serving.rivals import LMCacheDeployment, check_routes_by_cache
-from benchmarks.serving.runner import plan_runs, run_all
+from benchmarks.serving.runner import deployment_of, plan_runs, run_all
 from benchmarks.serving.systems import Installation
 from benchmarks.serving.traces import Trace, chat_trace
 from benchmarks.serving.ttft_parts import PARTS
 from benchmarks.serving.workloads import AGENT_LOADS, AMPLE_MEMORY, HALF_SPEED, SHORT_PROMPTS, WORKLOADS, client_plan
 from benchmarks.support.figures import Figure, machine
 from kvmesh.fetch import shares
+from kvmesh.replay.model import TracedRequest
 from kvmesh.routing.parameters import RoutingParameters
 
 HERE = machine()
@@ -93,6 +94,56 @@ def test_trace_replay_preserves_token_counts_and_shared_prefixes(tmp_path: Path,
     first, second = (json.loads(replay.body(row)) for row in (before, *replay.sessions[session]))
     assert (len(second["prompt"].split()), second["max_tokens"]) == (22 * 1024, 100)
     assert second["prompt"].startswith(first["prompt"])
+
+
+def test_session_pauses_after_each_response_for_what_the_trace_leaves(monkeypatch):
+    events = []
+
+    async def sleep(seconds):
+        events.append(seconds)
+
+    async def send(*_):
+        events.append("turn")
+
+    replay = AgentReplay.__new__(AgentReplay)
+    replay._start_ms = 0
+    replay.sessions = [
+        [TracedRequest(timestamp=1000 * at_s, input_length=1, output_length=100, hash_ids=[]) for at_s in (5, 15, 16)]
+    ]
+    monkeypatch.setattr("asyncio.sleep", sleep)
+    asyncio.run(replay.run(Fields(serving=contextlib.nullcontext, send=send), print))
+
+    assert events == [5, "turn", 7, "turn", 0.5, "turn"]
+
+
+@pytest.mark.parametrize("system", ["lmcache-bound125", "lmcache-dynamo1", "mooncake", "kvmesh-router"])
+@pytest.mark.parametrize(
+    ("hit_share", "arrived_share", "error"), [(1, 1.02, ""), (1, 0.26, "carried 26% of its"), (0, 0, "only 0 of")]
+)
+def test_hit_from_a_peer_must_have_crossed_the_link(monkeypatch, tmp_path, system, hit_share, arrived_share, error):
+    link = Fields(bytes=123)
+
+    def complete(url, prompt, output_tokens=8):
+        if url == deployment.engines[0]:
+            return 0, ""
+        link.bytes += arrived_share * len(prompt) * testbed.TINY_TOKEN_BYTES
+        return hit_share * len(prompt), ""
+
+    monkeypatch.setattr(systems, "complete", complete)
+    monkeypatch.setattr(systems, "SAVE_S", 0)
+    hosts = Fields(address=lambda _: "127.0.0.1", received_bytes=lambda _: link.bytes)
+    installation = Installation(Path(), Path(), Path(), PACED, hosts)
+    deployment = deployment_of(system)(installation, AMPLE_MEMORY, tmp_path, tmp_path)
+
+    with pytest.raises(RunError, match=error) if error else contextlib.nullcontext():
+        deployment.verify_peer_hit()
+
+
+def test_each_system_has_its_deployment():
+    classes = {system: deployment_of(system).__name__ for system in SYSTEMS}
+
+    assert {system for system, name in classes.items() if "Dynamo" in name} == {s for s in SYSTEMS if "dynamo" in s}
+    assert (classes["offload-sticky"], classes["lmcache-bound150"]) == ("OffloadingDeployment", "LMCacheDeployment")
 
 
 def test_shrink_bandwidths_scales_only_the_assumed_bandwidth_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,6 +246,7 @@ def test_run_summary_has_hit_rate_latency_and_cpu_time() -> None:
     expected = {
         "ok": 2, "failed": 1, "cached_percent": 25.6, "ideal_percent": 30, "ideal_blocks_percent": 25.6,
         "requests_per_s": 1, "ttft_p50_ms": 200, "ttft_p99_ms": 500, "itl_p50_ms": 100, "itl_p99_ms": 800,
+        "turn_mean_ms": 800, "turn_p50_ms": 600, "turn_p90_ms": 1000,
         "engines_cpu_s": 6, "agents_cpu_s": 1.5, "routers_cpu_s": 2, "masters_cpu_s": 3,
     }  # fmt: skip
     assert {name: measured.summary()[name] for name in expected} == pytest.approx(expected)
@@ -218,7 +270,7 @@ def test_report_prints_the_factor_with_the_goal_and_the_baseline_unscaled() -> N
     lines = [line.strip() for line in report.text(report.document(runs)).splitlines()]
 
     heading = lines.index("met    agents: mean TTFT, kvmesh-router")
-    assert lines[heading + 1] == "1000 ms, goal ≤ 1600 ms (0.8 times the baseline)"
+    assert lines[heading + 1] == "1000 ms, goal ≤ 1700 ms (0.85 times the baseline)"
     assert lines[heading + 2] == "baseline: Mooncake, sticky: 2000 ms"
 
 

@@ -190,7 +190,7 @@ def _pace_connectors(block_tokens: int) -> None:
         setattr(load_stream, "PIECE_BYTES_MAX", piece_bytes)  # noqa: B010
 
         def write(call: Any, cache: Any, *args: Any) -> Any:
-            end = _reserve_bus(len(args[-1][0]) * block_tokens)
+            end = reserve_bus(len(args[-1][0]) * block_tokens)
             call(cache, *args)
             return lambda: _sleep_until(end)
 
@@ -204,7 +204,7 @@ def _pace_connectors(block_tokens: int) -> None:
 
         def load(call: Any, thread: Any, request: Any) -> None:
             spec = request.load_spec
-            thread.copy_end = _reserve_bus(spec.kvpool_cached_tokens - spec.vllm_cached_tokens)
+            thread.copy_end = reserve_bus(spec.kvpool_cached_tokens - spec.vllm_cached_tokens)
             call(thread, request)
 
         def finish(call: Any, thread: Any, request_id: str) -> None:
@@ -231,7 +231,7 @@ def _pace_lmcache(scheduler_side: Any) -> None:
 
     def allocate(call: Any, request: Any, blocks: Any, tokens: int) -> None:
         if tokens:
-            copy_ends[request.request_id] = _reserve_bus(tokens)
+            copy_ends[request.request_id] = reserve_bus(tokens)
         call(request, blocks, tokens)
 
     def get_finished(call: Any, finished_requests: set[str]) -> tuple[Any, set[str]]:
@@ -246,7 +246,7 @@ def _pace_lmcache(scheduler_side: Any) -> None:
     wrap(get_kv_transfer_group(), "get_finished", get_finished)
 
 
-def _reserve_bus(tokens: int) -> float:
+def reserve_bus(tokens: int) -> float:
     """Queue a simulated host-to-GPU copy of the KV cache of `tokens` tokens, and return its monotonic end time.
 
     The start is backdated by up to 1 ms, so that a thread that wakes late leaves no idle gap between its copies.
