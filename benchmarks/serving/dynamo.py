@@ -65,7 +65,7 @@ class BehindDynamo(Deployment):
         self._dynamo = f"http://{hub}:{port}"
 
         command: list[Any] = [self._installation.python, "-P", ENGINE_MODULES / "dynamo_proxy.py", hub, port]
-        command += [self._model, self.block_tokens()]
+        command += [self._model, LONG_BLOCK_TOKENS if self._profile.has_long_prompts else self.block_tokens()]
         command += [f"{self.url_of(node)}={self._events_endpoint(node)}" for node in self._nodes]
         self.processes.start(
             PROCESS, command, PYTHONPATH=str(self._installation.rivals), DYN_LOG="warn",
