@@ -326,8 +326,9 @@ def part_key(key: bytes, part: Slice) -> bytes:
 def token_bytes(token_ids: Tokens) -> memoryview:
     """Token ids as little-endian uint32, without a per-token Python loop. Zero-copy if already in this format."""
     if isinstance(token_ids, (list, tuple)):
+        data = array.array("I")
         try:
-            data = array.array("I", token_ids)
+            data.fromlist(token_ids if isinstance(token_ids, list) else [*token_ids])  # faster than the constructor
         except (OverflowError, TypeError) as error:
             raise NamespaceError(f"token ids must be integers from 0 to 2^32-1: {error}") from None
         if sys.byteorder == "big":

@@ -16,7 +16,7 @@ from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import Namespace, part_key
 from kvmesh.keys.request_chain import repeated_chunks
 from kvmesh.protocol.blobs import check_keys
-from kvmesh.protocol.messages import LoadReport, PromptReport, RequestReport, WaitingReport
+from kvmesh.protocol.messages import LoadReport, PromptReport, RequestReport
 from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss, MissReasons
 from kvmesh.queries.usage import GetRecord
@@ -85,14 +85,6 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
         context.local.tenants.count_request(wanted.space_id, tokens)
         context.local.engines.pressure.add(len(keys) - found, _evicted_chunks(misses), now)
     return found
-
-
-def keep_recent(context: AgentContext, report: WaitingReport) -> int:
-    """Count the wait of a queued request as a use of its chunks. Returns how many it has named."""
-    chains = reported_chains(report)
-    for chain in chains:
-        context.local.held.awaited(chain)
-    return sum(len(chain.keys) for chain in chains)
 
 
 def record_load(context: AgentContext, engine: ProcessId, report: LoadReport) -> None:

@@ -24,13 +24,13 @@ from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.frames import FrameReader
 from kvmesh.routing.engine_loads import ProcessId
-from kvmesh.sessions.arguments import request_chain
+from kvmesh.sessions.arguments import reported_chains, request_chain
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.handshake import refusal, send_welcome
 from kvmesh.sessions.lookups import ChainRequest, lookup, prefetch
 from kvmesh.sessions.open_gets import OpenGets
 from kvmesh.sessions.puts import SessionPuts
-from kvmesh.sessions.requests import count_request, keep_recent, record_load, remember_prompt
+from kvmesh.sessions.requests import count_request, record_load, remember_prompt
 from kvmesh.sessions.spaces import SessionSpaces
 from kvmesh.transport.errors import (
     CallerError,
@@ -237,7 +237,7 @@ class Session(asyncio.Protocol):
             case protocol.RequestReport():
                 return protocol.CountReply(request.id, self._count_request(request))
             case protocol.WaitingReport():
-                return protocol.CountReply(request.id, keep_recent(context, request))
+                self._keep_recent(request)
             case protocol.PromptReport():
                 remember_prompt(context, self._engine, request)
 
@@ -260,6 +260,14 @@ class Session(asyncio.Protocol):
         if request.pinned:
             return self._context.local.held.retention.prolong(keys, pinned=True)
         return self._context.local.held.unpin(keys)
+
+    def _keep_recent(self, report: protocol.WaitingReport) -> None:
+        """Count the wait of a queued request as a use of its chunks. The reply goes first: the request waits for it."""
+        chains = reported_chains(report)
+        self._send(protocol.CountReply(report.id, sum(len(chain.keys) for chain in chains)))
+
+        for chain in chains:
+            self._context.local.held.awaited(chain)
 
     def _count_request(self, report: protocol.RequestReport) -> int:
         self._note_engine()
