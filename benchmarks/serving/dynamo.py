@@ -1,7 +1,8 @@
 """Deployments behind Dynamo's KV router (`engine.dynamo_proxy`), which follows the engines' KV events.
 
-The router minimizes ``scale * blocks to prefill + blocks being decoded``. A system's name ends with that scale, as in
-``offload-dynamo4``: the more a miss costs with its cache, the higher is the best scale.
+The router minimizes ``scale * (queued blocks + prompt blocks - credit * cached blocks) + blocks being decoded``. The
+more a miss costs with a cache, the higher is its scale. A system's name ends with the credit for blocks on the GPU, as
+in ``offload-dynamo4``. Dynamo limits the credit for blocks in host memory to 1.
 """
 
 from __future__ import annotations
@@ -33,9 +34,11 @@ LOST_EVENTS = b"batches lost"
 class BehindDynamo(Deployment):
     """A mixin for a deployment whose connector reports its blocks in vLLM's KV events."""
 
+    prefill_scale = 1
+
     def prepare(self, system: str) -> list[str]:
         """The caches are emptied after the router has subscribed, so it knows the parent of each later block."""
-        self._start_dynamo(prefill_scale=system.rpartition("dynamo")[2])
+        self._start_dynamo(gpu_credit=system.rpartition("dynamo")[2])
         self._on_each_engine(lambda url, _: self._wait_until_subscribed(url))
         self._log_bytes_before = self._log.stat().st_size
 
@@ -43,10 +46,11 @@ class BehindDynamo(Deployment):
         return [self._dynamo]
 
     def fill(self) -> dict[str, list[Prompt]]:
-        """Also check that the router knows blocks that have left a GPU, and are in its host's memory."""
+        """Also check that the router knows of a prompt whose end has left a GPU, and is in its host's memory."""
         filler = super().fill()
         for url, prompts in filler.items():
-            if not any(self._known_blocks(url, prompt)["host_pinned_extension_blocks"] for prompt in prompts):
+            known = (self._known_blocks(url, prompt) for prompt in prompts)
+            if not any(blocks["device_blocks"] and blocks["host_pinned_extension_blocks"] for blocks in known):
                 raise RunError(f"Dynamo's router knows no block in the host memory of {url}")
         return filler
 
@@ -58,7 +62,7 @@ class BehindDynamo(Deployment):
     def _log(self) -> Path:
         return self.processes.logs / f"{PROCESS}.log"
 
-    def _start_dynamo(self, prefill_scale: str) -> None:
+    def _start_dynamo(self, gpu_credit: str) -> None:
         self.processes.stop(PROCESS)
         hub = self._hosts.hub
         port = free_port()
@@ -67,10 +71,12 @@ class BehindDynamo(Deployment):
         command: list[Any] = [self._installation.python, "-P", ENGINE_MODULES / "dynamo_proxy.py", hub, port]
         command += [self._model, LONG_BLOCK_TOKENS if self._profile.has_long_prompts else self.block_tokens()]
         command += [f"{self.url_of(node)}={self._events_endpoint(node)}" for node in self._nodes]
-        self.processes.start(
-            PROCESS, command, PYTHONPATH=str(self._installation.rivals), DYN_LOG="warn",
-            DYN_ROUTER_HOST_CACHE_HIT_WEIGHT=str(HOST_HIT_WEIGHT), DYN_ROUTER_PREFILL_LOAD_SCALE=prefill_scale,
-        )  # fmt: skip
+        weights = {
+            "DYN_ROUTER_PREFILL_LOAD_SCALE": str(self.prefill_scale),
+            "DYN_ROUTER_KV_OVERLAP_SCORE_CREDIT": gpu_credit,
+            "DYN_ROUTER_HOST_CACHE_HIT_WEIGHT": str(HOST_HIT_WEIGHT),
+        }
+        self.processes.start(PROCESS, command, PYTHONPATH=str(self._installation.rivals), DYN_LOG="warn", **weights)
 
     def _wait_until_subscribed(self, url: str) -> None:
         def hears() -> bool:
@@ -94,8 +100,11 @@ class BehindDynamo(Deployment):
 class OffloadingBehindDynamo(BehindDynamo, OffloadingDeployment):
     """vLLM's own offloading behind Dynamo's router."""
 
+    prefill_scale = 16
+
 
 class LMCacheBehindDynamo(BehindDynamo, LMCacheDeployment):
-    """LMCache behind Dynamo's router, which drops KV events unless a chunk is one vLLM block."""
+    """LMCache behind Dynamo's router, which needs chunks that have the size and the hashes of vLLM's blocks."""
 
-    chunk_tokens = LONG_BLOCK_TOKENS
+    launcher = "announced_chunks.py"
+    key_flags = (f"--chunk-size={LONG_BLOCK_TOKENS}", "--hash-algorithm=sha256")

@@ -149,7 +149,9 @@ def check_routes_by_cache(send: Callable[[str], object], served: Callable[[], Co
 class LMCacheDeployment(RivalDeployment):
     """An LMCache server for each engine. They find each other through a coordinator, and transfer peer-to-peer."""
 
-    chunk_tokens = 256
+    launcher = "whole_reads.py"
+    key_flags: tuple[str, ...] = ()
+    """The flags that determine a chunk's key, on which the coordinator and the servers must agree."""
 
     def shut_down_host(self) -> None:
         """Stop the leaving host's engine, then its LMCache server, which deregisters and moves no chunks to peers."""
@@ -163,11 +165,10 @@ class LMCacheDeployment(RivalDeployment):
             path.unlink(missing_ok=True)
 
     def _start_services(self) -> None:
-        self._lmcache: list[Any] = [self._installation.python, "-P", ENGINE_MODULES / "whole_reads.py"]
+        self._lmcache: list[Any] = [self._installation.python, "-P", ENGINE_MODULES / self.launcher]
         self._coordinator_port = free_port()
         command = [*self._lmcache, "coordinator", "--host", self._hosts.hub, "--port", self._coordinator_port]
-        command += ["--chunk-size", self.chunk_tokens]
-        self.processes.start("coordinator", command, **self._installation.rival_environment())
+        self.processes.start("coordinator", [*command, *self.key_flags], **self._installation.rival_environment())
 
     def _start_cache(self, node: int) -> Connector:
         environment = self._installation.rival_environment()
@@ -192,7 +193,7 @@ class LMCacheDeployment(RivalDeployment):
         return connector, environment
 
     def _cache_flags(self) -> list[str]:
-        return [*LMCACHE_FLAGS, f"--chunk-size={self.chunk_tokens}"]
+        return [*LMCACHE_FLAGS, *self.key_flags]
 
 
 class LMCacheDiskDeployment(LMCacheDeployment):
