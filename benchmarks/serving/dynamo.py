@@ -1,15 +1,13 @@
 """Deployments behind Dynamo's KV router (`engine.dynamo_proxy`), which follows the engines' KV events.
 
-The router minimizes ``scale * (queued blocks + prompt blocks - credit * cached blocks) + blocks being decoded``. The
-more a miss costs with a cache, the higher is its scale. A system's name ends with the credit for blocks on the GPU, as
-in ``offload-dynamo4``. Dynamo limits the credit for blocks in host memory to 1.
+The router minimizes ``scale * (queued blocks + prompt blocks - credit * cached blocks) + blocks being decoded``.
 """
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks.serving.offloading import OffloadingDeployment
 from benchmarks.serving.processes import RunError, free_port
@@ -31,14 +29,29 @@ LOST_EVENTS = b"batches lost"
 """Dynamo logs this at a gap in an engine's events."""
 
 
+class Weights(NamedTuple):
+    """The weights of Dynamo's formula. The defaults are Dynamo's."""
+
+    prefill_scale: int = 1
+    gpu_credit: int = 1
+    """The credit for blocks on the GPU. Dynamo allows at most 1 for those in host memory."""
+
+
+WEIGHTS = {
+    "offload-dynamo1": Weights(prefill_scale=16),
+    "offload-dynamo4": Weights(prefill_scale=16, gpu_credit=4),
+    "lmcache-dynamo1": Weights(),
+    "lmcache-dynamo4": Weights(prefill_scale=4, gpu_credit=4),
+}
+"""Higher weights move fewer conversations. A move costs a prefill with offloading, but only a fetch with LMCache."""
+
+
 class BehindDynamo(Deployment):
     """A mixin for a deployment whose connector reports its blocks in vLLM's KV events."""
 
-    prefill_scale = 1
-
     def prepare(self, system: str) -> list[str]:
         """The caches are emptied after the router has subscribed, so it knows the parent of each later block."""
-        self._start_dynamo(gpu_credit=system.rpartition("dynamo")[2])
+        self._start_dynamo(WEIGHTS[system])
         self._on_each_engine(lambda url, _: self._wait_until_subscribed(url))
         self._log_bytes_before = self._log.stat().st_size
 
@@ -62,7 +75,7 @@ class BehindDynamo(Deployment):
     def _log(self) -> Path:
         return self.processes.logs / f"{PROCESS}.log"
 
-    def _start_dynamo(self, gpu_credit: str) -> None:
+    def _start_dynamo(self, weights: Weights) -> None:
         self.processes.stop(PROCESS)
         hub = self._hosts.hub
         port = free_port()
@@ -71,12 +84,12 @@ class BehindDynamo(Deployment):
         command: list[Any] = [self._installation.python, "-P", ENGINE_MODULES / "dynamo_proxy.py", hub, port]
         command += [self._model, LONG_BLOCK_TOKENS if self._profile.has_long_prompts else self.block_tokens()]
         command += [f"{self.url_of(node)}={self._events_endpoint(node)}" for node in self._nodes]
-        weights = {
-            "DYN_ROUTER_PREFILL_LOAD_SCALE": str(self.prefill_scale),
-            "DYN_ROUTER_KV_OVERLAP_SCORE_CREDIT": gpu_credit,
+        settings = {
+            "DYN_ROUTER_PREFILL_LOAD_SCALE": str(weights.prefill_scale),
+            "DYN_ROUTER_KV_OVERLAP_SCORE_CREDIT": str(weights.gpu_credit),
             "DYN_ROUTER_HOST_CACHE_HIT_WEIGHT": str(HOST_HIT_WEIGHT),
         }
-        self.processes.start(PROCESS, command, PYTHONPATH=str(self._installation.rivals), DYN_LOG="warn", **weights)
+        self.processes.start(PROCESS, command, PYTHONPATH=str(self._installation.rivals), DYN_LOG="warn", **settings)
 
     def _wait_until_subscribed(self, url: str) -> None:
         def hears() -> bool:
@@ -99,8 +112,6 @@ class BehindDynamo(Deployment):
 
 class OffloadingBehindDynamo(BehindDynamo, OffloadingDeployment):
     """vLLM's own offloading behind Dynamo's router."""
-
-    prefill_scale = 16
 
 
 class LMCacheBehindDynamo(BehindDynamo, LMCacheDeployment):
