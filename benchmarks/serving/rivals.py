@@ -1,6 +1,7 @@
 """The deployments of other projects' connectors: LMCache, Mooncake Store and NixlConnector.
 
-They are unchanged, except that LMCache waits for its peer reads (`engine.whole_reads`).
+They are unchanged, except that LMCache waits for its peer reads (`engine.whole_reads`). It uses Mooncake's transfer
+engine, because with NIXL, its default, each idle server spins on a core.
 """
 
 from __future__ import annotations

@@ -26,7 +26,8 @@ class RoutingParameters:
     memory)."""
     scarce_fetch_weight: float = 3.0
     """The weight of fetch time while memory is short, when the fetched copy evicts other sessions. Ablation: mean TTFT
-    1.04x (coding, 8 nodes, scarce memory)."""
+    1.04x (coding, 8 nodes, scarce memory). Without it, the serving benchmark's ``agents-tight`` computes 0.98 and 1.15
+    times as many tokens (seeds 22 and 24)."""
     evicted_share_max: float = 0.25
     """Memory is short if the agents report that more than this share of the prefilled chunks had been evicted.
     Ablation, with memory always counted as short: mean TTFT 1.13x, p90 1.18x (coding, 64 nodes, scarce memory)."""
