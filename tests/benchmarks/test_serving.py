@@ -28,6 +28,7 @@ from benchmarks.serving.agents import AgentReplay
 from benchmarks.serving.balancer import Balancer
 from benchmarks.serving.capacity import conversations_at_target
 from benchmarks.serving.chart import BAR_WIDTH, chart
+from benchmarks.serving.dynamo import WEIGHTS
 from benchmarks.serving.engine import shrunk
 from benchmarks.serving.engine.gpu_timing import GpuTiming
 from benchmarks.serving.engine.timelines import Timelines
@@ -142,7 +143,7 @@ def test_hit_from_a_peer_must_have_crossed_the_link(monkeypatch, tmp_path, syste
 def test_each_system_has_its_deployment():
     classes = {system: deployment_of(system).__name__ for system in SYSTEMS}
 
-    assert {system for system, name in classes.items() if "Dynamo" in name} == {s for s in SYSTEMS if "dynamo" in s}
+    assert {system for system, name in classes.items() if "Dynamo" in name} == WEIGHTS.keys()
     assert (classes["offload-sticky"], classes["lmcache-bound150"]) == ("OffloadingDeployment", "LMCacheDeployment")
 
 
