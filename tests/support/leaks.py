@@ -133,7 +133,7 @@ def warm_up() -> None:
     garbage collector thread for zero-copy frames, so that no test is blamed for it."""
     if _marked:
         return  # a nested pytest run (pytester) shares this process, so the setup is already done
-    os.environ[MARKER] = uuid.uuid4().hex
+    os.environ[MARKER] = f"{os.getpid()}-{uuid.uuid4().hex}"  # all runs in lockstep draw the same random numbers
     _marked.append(os.environ[MARKER])
     if lockstep.scheduler is not None:
         return  # that thread waits inside C, so it would never give up its turn
