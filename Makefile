@@ -257,8 +257,8 @@ bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## the micro-benchmarks, each 
 	@echo "==> bench: each figure beside a baseline measured in the same run" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" KVMESH_VLLM="$(wildcard .venv/vllm/bin/python)" $(BIN)/python -m benchmarks $(ARGS)
 
-bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM under load, beside LMCache and Mooncake
-	@echo "==> bench-serving: $(VLLM) without a connector, with kvmesh, LMCache and Mooncake" >&2
+bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM under load, with kvmesh and its rivals
+	@echo "==> bench-serving: $(VLLM) with kvmesh, its own offloading, LMCache, Mooncake and Dynamo" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m benchmarks.serving $(ARGS)
 
 replay-tables: $(MADE)/demo $(MADE)/package ## regenerate the docs' tables of seeded replays

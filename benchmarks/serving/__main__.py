@@ -2,7 +2,7 @@
 
 python -m benchmarks.serving --pace --workload queue --seed 1 2 --out DIR    run, and report all runs in DIR
 python -m benchmarks.serving --model FOLDER --engines 8                      on real GPUs (untried)
-python -m benchmarks.serving --from DIR --chart chart.svg                    only report
+python -m benchmarks.serving --from DIR report.json --chart chart.svg        only report
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from benchmarks.serving.model import small_model, tiny_model, token_bytes
 from benchmarks.serving.processes import RunError, isolate
 from benchmarks.serving.results import SYSTEMS, load_runs
 from benchmarks.serving.runner import plan_runs, run_all
+from benchmarks.serving.series import read_series
 from benchmarks.serving.systems import Installation
 from benchmarks.serving.testbed import Pace, Testbed
 from benchmarks.serving.workloads import WORKLOADS
@@ -76,7 +77,10 @@ def _parser() -> argparse.ArgumentParser:
     add("--trace", type=Path, metavar="FILE", help="for agents: the output of benchmarks.support.agent_trace")
     folders = parser.add_mutually_exclusive_group()
     folders.add_argument("--out", type=Path, metavar="DIR", help="for results and logs (default: a new one)")
-    folders.add_argument("--from", dest="saved", type=Path, metavar="DIR", help="run nothing: report saved results")
+    folders.add_argument(
+        "--from", dest="saved", nargs="+", type=Path, metavar="PATH",
+        help="run nothing: report these folders of results and outputs of --json as one series",
+    )  # fmt: skip
     add("--json", action="store_true", help="print one JSON document instead of a table")
     add("--chart", type=Path, metavar="FILE", help="write the TTFT of agents as SVG")
     return parser
@@ -101,7 +105,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[
     if options.out and any(
         run.machine[name] != machine()[name] for run in load_runs(options.out) for name in ("cpu", "cores")
     ):
-        parser.error(f"--out: {options.out} has runs of another machine: use a new folder")
+        parser.error(f"--out: {options.out} has runs of another machine: use a new folder, and join both with --from")
     if not (runs := plan_runs(systems, workloads, seeds, options.scale, testbed)):
         parser.error(
             "the workload kill needs kvmesh-router, drain kvmesh-pd, disaggregated kvmesh-pd or nixl-pd, "
@@ -137,11 +141,16 @@ def main(argv: list[str] | None = None) -> int:
     """Run the benchmarks and print the report. Returns 1 if a system failed to run, but 0 if it only missed a goal."""
     parser = _parser()
     options = parser.parse_args(argv)
-    folder, succeeded = (options.saved, True) if options.saved else _run(parser, options)
-    if not (runs := load_runs(folder)):
-        parser.error(f"{folder} has no results")
+    paths, succeeded = options.saved, True
+    if not paths:
+        folder, succeeded = _run(parser, options)
+        paths = [folder]
 
-    document = report.document(runs)
+    try:
+        document = report.document(read_series(paths))
+    except ValueError as error:
+        parser.error(str(error))
+
     print(json.dumps(document, indent=2) if options.json else report.text(document))
     if options.chart:
         options.chart.write_text(chart(document))

@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from benchmarks.serving.goals import goal_figures
-from benchmarks.serving.results import CPU_GROUPS, Row, Run
+from benchmarks.serving.results import CPU_GROUPS, Row
+from benchmarks.serving.series import Series
 from benchmarks.serving.ttft_parts import PARTS
 from benchmarks.serving.workloads import WORKLOADS
 from benchmarks.support.figures import goal_text, ratio_text, value_text, where_text
@@ -50,15 +51,12 @@ TOKENS_HEADINGS = (
 )
 
 
-def document(runs: Sequence[Run]) -> dict[str, Any]:
-    """The JSON report: the machine, the testbed, the result of each performance goal, and a summary of each run."""
-    rows = [run.summary() for run in runs]
-    machine = min((run.machine for run in runs), key=lambda here: here["time"])
+def document(series: Series) -> dict[str, Any]:
+    """The JSON report: the testbed, the result of each performance goal, and a summary of each run."""
     return {
-        "machine": machine,
-        "testbed": str(runs[0].testbed),
-        "figures": [figure.document() for figure in goal_figures(rows)],
-        "runs": rows,
+        "testbed": series.testbed,
+        "figures": [figure.document() for figure in goal_figures(series.runs)],
+        "runs": series.runs,
     }
 
 
@@ -75,7 +73,16 @@ def text(report: Mapping[str, Any]) -> str:
     lines += _table(PART_HEADINGS, [row for row in measured if row["median_parts_ms"]], _parts_text)
     lines += _table(EXPECTED_HEADINGS, [row for row in measured if row["expected_ttft_ms"]], _expected_text)
     lines += ["", "Goals, in the mean of the seeds", *map(_goal_text, report["figures"])]
-    return "\n".join([*lines, "", _wrap(where_text(report["machine"]), 0)])
+    lines += ["", *(_wrap(where_text(machine), 0) for machine in _machines(rows))]
+    return "\n".join(lines)
+
+
+def _machines(rows: Sequence[Row]) -> list[Mapping[str, Any]]:
+    """Each kind of machine among the runs, as it was before its first run."""
+    first: dict[tuple[str, int], Mapping[str, Any]] = {}
+    for machine in sorted((row["machine"] for row in rows), key=lambda machine: machine["time"]):
+        first.setdefault((machine["cpu"], machine["cores"]), machine)
+    return [*first.values()]
 
 
 def _table(headings: Sequence[str], rows: Sequence[Row], row_text: Callable[[Row], str]) -> list[str]:

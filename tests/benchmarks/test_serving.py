@@ -37,6 +37,7 @@ from benchmarks.serving.proxy import Exchange, Proxy, parse_exchanges
 from benchmarks.serving.results import SYSTEMS, Request, Run, known_prefixes, load_runs, top_tokens
 from benchmarks.serving.rivals import LMCacheDeployment, check_routes_by_cache
 from benchmarks.serving.runner import deployment_of, plan_runs, run_all
+from benchmarks.serving.series import Series
 from benchmarks.serving.systems import Installation
 from benchmarks.serving.traces import Trace, chat_trace
 from benchmarks.serving.ttft_parts import PARTS
@@ -62,8 +63,12 @@ def top(engine: int, computed: int) -> dict[str, Any]:
     }
 
 
+def document_of(runs):
+    return report.document(Series.of(runs))
+
+
 def verdicts(*runs: Run, of: str = "") -> list[bool | None]:
-    return [figure["met"] for figure in report.document(runs)["figures"] if of in figure["name"]]
+    return [figure["met"] for figure in document_of(runs)["figures"] if of in figure["name"]]
 
 
 def stream(prompt: list[int], cached: int) -> bytes:
@@ -268,7 +273,7 @@ def test_report_prints_the_factor_with_the_goal_and_the_baseline_unscaled() -> N
         run(system, "agents", requests=[Request("n0", 0.0, [ttft_s], 1000)])
         for system, ttft_s in [("kvmesh-router", 1.0), ("mooncake-sticky", 2.0)]
     ]
-    lines = [line.strip() for line in report.text(report.document(runs)).splitlines()]
+    lines = [line.strip() for line in report.text(document_of(runs)).splitlines()]
 
     heading = lines.index("met    agents: mean TTFT, kvmesh-router")
     assert lines[heading + 1] == "1000 ms, goal ≤ 1700 ms (0.85 times the baseline)"
@@ -287,7 +292,7 @@ def test_two_routers_are_compared_with_one_router_on_same_seed() -> None:
 def test_report_and_chart_show_the_failed_request_count(system: str) -> None:
     runs = {name: run(name, "agents") for name in ("kvmesh-router", "mooncake-sticky")}
     runs[system].requests += [Request("n0", 1.0, error="status 500")] * 2
-    document = report.document([*runs.values()])
+    document = document_of([*runs.values()])
 
     assert "(2 failed)" in report.text(document).partition("Goals")[2]
     assert "(2 failed)" in chart(document)
@@ -346,7 +351,7 @@ def test_cpu_saturated_run_gets_no_throughput_verdict(busy_share: float, met: bo
     runs = run("kvmesh-router", "chat", seconds=1.3, testbed=PACED), run("mooncake", "chat", testbed=PACED)
     runs[1].busy_share = busy_share
     assert verdicts(*runs, of="throughput")[0] == met
-    assert ("the cores were saturated" in report.text(report.document(runs))) is (met is None)
+    assert ("the cores were saturated" in report.text(document_of(runs))) is (met is None)
 
 
 def test_testbed_link_rate_is_scaled_to_keep_transfer_to_prefill_ratio() -> None:
@@ -430,9 +435,7 @@ def test_unrunnable_benchmark_is_reported_as_skipped(tmp_path: Path) -> None:
         "lmcache is not installed: make bench-serving",
         "mooncake is not installed: make bench-serving",
     ]
-    assert "lmcache           not measured: lmcache is not installed" in report.text(
-        report.document(load_runs(tmp_path))
-    )
+    assert "lmcache           not measured: lmcache is not installed" in report.text(document_of(load_runs(tmp_path)))
 
 
 def test_from_option_builds_report_from_saved_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -449,7 +452,7 @@ def test_from_option_builds_report_from_saved_runs(tmp_path: Path, capsys: pytes
     assert (tmp_path / "chart.svg").read_text().startswith("<svg")
     assert main(["--from", str(tmp_path), "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
-    assert list(document) == ["machine", "testbed", "figures", "runs"]
+    assert list(document) == ["testbed", "figures", "runs"]
     assert set(document["figures"][0]) == set(Figure("", None, "").document())
 
 
@@ -459,7 +462,7 @@ def test_chart_has_the_mean_and_the_range_of_the_seeds() -> None:
         for system, times in {"mooncake": (3.0, 5.0), "kvmesh-router": (1.0, 2.0), "none": (9.0,)}.items()
         for seed, ttft_s in enumerate(times)
     ]
-    root = ElementTree.fromstring(chart(report.document(runs)))
+    root = ElementTree.fromstring(chart(document_of(runs)))
     widths = [float(bar.attrib["width"]) / BAR_WIDTH for bar in root.findall("{*}rect")]
     assert widths == pytest.approx([1.5 / 5, 4 / 5] * 3, abs=0.001)
 
@@ -546,3 +549,31 @@ def test_runs_of_two_machines_do_not_mix(tmp_path, capsys):
     with pytest.raises(SystemExit):
         main(["--pace", "--long-prefill=0", "--out", str(tmp_path)])
     assert "runs of another machine" in capsys.readouterr().err
+
+
+def test_report_of_one_machine_joins_the_runs_of_another(tmp_path, capsys):
+    earlier = [timed("kvmesh-router", "agents", 1.0, seed=2), timed("offload-sticky", "agents", 4.0, seed=2)]
+    (saved := tmp_path / "report.json").write_text(json.dumps(document_of(earlier)))
+    for system in ("offload-sticky", "kvmesh-router"):
+        replace(timed(system, "agents", 2.0, seed=1), machine=HERE | {"cpu": "another CPU"}).save(tmp_path)
+
+    assert main(["--from", str(saved), str(tmp_path), str(saved), "--json"]) == 0
+    document = json.loads(capsys.readouterr().out)
+
+    assert [(row["seed"], row["ttft_mean_ms"]) for row in document["runs"]] == [(1, 2e3), (1, 2e3), (2, 4e3), (2, 1e3)]
+    assert (document["figures"][0]["value"], document["figures"][0]["baseline_value"]) == (1500, 3000)
+    assert all(cpu in report.text(document) for cpu in ("another CPU", HERE["cpu"]))
+
+
+@pytest.mark.parametrize(
+    ("content", "error"),
+    [(None, "has no results"), ("[]", "is not the output of --json"), ('{"testbed": "", "runs": []}', "other engines")],
+)
+def test_only_results_of_one_testbed_are_joined(tmp_path, capsys, content, error):
+    timed("kvmesh-router", "agents", 1.0).save(tmp_path)
+    if content is not None:
+        (tmp_path / "other").write_text(content)
+
+    with pytest.raises(SystemExit):
+        main(["--from", str(tmp_path), str(tmp_path / "other")])
+    assert error in capsys.readouterr().err
