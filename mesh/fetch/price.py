@@ -94,8 +94,7 @@ def saved_s(computing_s: float, loading_s: float, *, waiting_requests: int) -> f
 
     `waiting_requests`: those in the engine's queue. With 0, the load must be faster for its own request.
     """
-    weight = load_weight(waiting_requests) if waiting_requests else 1
-    return PRICE_SHARE * weight * computing_s - loading_s
+    return PRICE_SHARE * load_weight(waiting_requests) * computing_s - loading_s
 
 
 def crossover_tokens(
