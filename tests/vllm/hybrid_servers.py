@@ -19,6 +19,8 @@ from tests.vllm.servers import Answer, Server
 
 FLAGS = ("--skip-tokenizer-init", "--max-num-batched-tokens", "512", "--max-num-seqs", "4", "--max-model-len", "4096")
 """With these flags, a prompt is prefilled in several steps."""
+BFLOAT16_STATES = ("--mamba-ssm-cache-dtype", "bfloat16")
+"""On a CPU with AVX-512 BF16, vLLM would otherwise keep recurrent states in float32, and choose longer blocks."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +41,7 @@ CASES = {
     "gemma3": Case(hybrid_models.gemma3, torch.float32, 256, 1e-4),
     "gpt_oss": Case(hybrid_models.gpt_oss, torch.float32, 64, 1e-4, ("--block-size", "32")),
     "llama4": Case(hybrid_models.llama4, torch.float32, 256, 1e-4),
-    "qwen3_next": Case(hybrid_models.qwen3_next, torch.bfloat16, 384, 1e-4, states=3),
+    "qwen3_next": Case(hybrid_models.qwen3_next, torch.bfloat16, 384, 1e-4, BFLOAT16_STATES, states=3),
 }
 
 

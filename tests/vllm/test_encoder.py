@@ -91,9 +91,9 @@ def test_request_aborted_during_encoding_does_not_break_later_requests(
     pair: tuple[ProxiedAgents, Server, Server],
 ) -> None:
     proxied, a, b = pair
-    first, _ = ask_first(proxied, a, 9)
+    first, ttft_s = ask_first(proxied, a, 9)
     with pytest.raises(TimeoutError):
-        ask(b, 10, timeout_s=2)  # times out while the image is being encoded
+        ask(b, 10, timeout_s=ttft_s / 3)  # encoding the image takes most of the TTFT
     assert ask(b, 9)[0] == first
     assert ask(b, 10)[0]
 

@@ -54,7 +54,11 @@ def test_idle_engine_shuts_down_without_leaving_routed_requests_hanging(tmp_path
             wait_until(lambda: "EngineCore: start mode=drain" in server.log, 30, "it has had the signal")
             wait_until(lambda: not ask() and stopping.done(), 150, "it has stopped", every_s=0.1)
             stopping.result()
-        assert problems() == [("engine_down", "warning")]
+
+        with open_cluster_client(str(agent.socket)) as mesh:
+            [[engine]] = [node["engines"] for node in mesh.nodes()["nodes"] if node["name"] == "a"]
+        assert engine["stopped"]
+        assert problems() == []
 
 
 def test_no_request_fails_in_a_rolling_update(tmp_path, model):

@@ -28,7 +28,7 @@ BATCH_INVARIANT = ("--worker-extension-cls", "tests.vllm.batch_invariant.Extensi
 KINDS = {
     "llama": Case(lambda: hybrid_models.llama(2), torch.float32, 256, 1e-4, ("--block-size", str(BLOCK))),
     "gpt_oss": dataclasses.replace(CASES["gpt_oss"], chunk_tokens=256),
-    "qwen3_next": dataclasses.replace(CASES["qwen3_next"], flags=BATCH_INVARIANT),
+    "qwen3_next": dataclasses.replace(CASES["qwen3_next"], flags=(*CASES["qwen3_next"].flags, *BATCH_INVARIANT)),
 }
 
 

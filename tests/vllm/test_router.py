@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -87,6 +90,28 @@ def _queue_s(agent: kvmesh.Mesh, node: str) -> float:
     return float(costs[0]["queue_s"]) if costs else 0.0
 
 
+@contextmanager
+def _kept_busy(server: Server, clients: int = 4) -> Iterator[None]:
+    """Keep new prompts queued at `server`, however fast it prefills them."""
+    is_over = threading.Event()
+    first_tokens = itertools.count(1000)
+
+    def send_prompts() -> None:
+        while not is_over.is_set():
+            first = next(first_tokens)
+            server.ask(range(first, first + 800), max_tokens=1)
+
+    with ThreadPoolExecutor(clients) as pool:
+        sending = [pool.submit(send_prompts) for _ in range(clients)]
+        try:
+            yield
+        finally:
+            is_over.set()
+
+        for client in sending:
+            client.result()
+
+
 @pytest.mark.kills_engine
 def test_conversation_is_routed_to_its_cache_unless_that_engine_is_busy_or_dead(mesh: RoutedEngines) -> None:
     chunks = lambda name: mesh.servers[name].metric("vllm:kvmesh_saved_chunks_total")  # noqa: E731
@@ -106,17 +131,14 @@ def test_conversation_is_routed_to_its_cache_unless_that_engine_is_busy_or_dead(
     assert second.cached >= 512
 
     # With that node busy, the prefix moves.
-    with ThreadPoolExecutor(2) as pool:
-        others = [pool.submit(mesh.servers[here].ask, range(n, n + 800), max_tokens=1) for n in (1000, 2000)]
+    with _kept_busy(mesh.servers[here]):
         with kvmesh.connect(mesh.agents[here].socket) as agent:
             wait_until(lambda: _queue_s(agent, here) > 1.0, 30, f"{here} says that it is busy")
         time.sleep(2 * LOAD_FRESH_S)  # until the router has polled the engines' load
         third = mesh.say(messages, "Who reads it?")
-        assert third.node == there, third
-        assert "to fetch" in third.reason
-        assert third.cached >= 512
-        for other in others:
-            other.result()
+    assert third.node == there, third
+    assert "to fetch" in third.reason
+    assert third.cached >= 512
 
     mesh.servers[there].kill()
     mesh.agents[there].kill()

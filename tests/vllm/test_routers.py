@@ -68,7 +68,17 @@ def dynamo(engines: Engines, block_tokens: str) -> Iterator[Choose]:
 
 
 @pytest.fixture
-def vllm_router(engines: Engines, block_tokens: str, model: str, tmp_path: Path) -> Iterator[Choose]:
+def zmq_context() -> Iterator[zmq.Context]:
+    """A context for `ThreadProxy`, whose thread ends with it. The default one would last as long as the process."""
+    context = zmq.Context()
+    yield context
+    context.term()
+
+
+@pytest.fixture
+def vllm_router(
+    engines: Engines, block_tokens: str, model: str, tmp_path: Path, zmq_context: zmq.Context
+) -> Iterator[Choose]:
     """vllm-router, a proxy. It gets requests that the engines reject, so that no cache changes."""
     _needs("vllm_router_rs")
     servers, port = {"a": engines.a, "b": engines.b}, free_port()
@@ -78,6 +88,7 @@ def vllm_router(engines: Engines, block_tokens: str, model: str, tmp_path: Path)
     for name, server in servers.items():
         live = f"tcp://127.0.0.1:{free_port()}"  # vllm-router needs TCP, which vLLM would bind on all interfaces
         forwarder = ThreadProxy(zmq.SUB, zmq.PUB)
+        forwarder.context_factory = lambda: zmq_context
         forwarder.setsockopt_in(zmq.SUBSCRIBE, b"")
         forwarder.connect_in(engines.events[name])
         forwarder.bind_out(live)
