@@ -71,7 +71,8 @@ def purge(
     """Delete chunks on every node, and erase them from disk.
 
     Select them with one of --model, --tenant, --salt, --label and --all. Pinned chunks and shared prefixes are deleted
-    too. The exit code is 0 only if no node can still have a match. Engines' own GPU caches are not reached.
+    too. The exit code is 0 only if every agent that a live node remembers has confirmed; docs/purge.md lists the
+    exceptions. Engines' own GPU caches are not reached.
     """
     selector = _selector({"model": model, "tenant": tenant, "salt": salt, "label": label, "all": everything or None})
     if not (yes or dry_run) and (cluster.as_json or not sys.stdin.isatty()):
