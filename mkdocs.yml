@@ -24,7 +24,6 @@ nav:
       - vLLM: vllm.md
       - SGLang: sglang.md
       - transformers: transformers.md
-      - RL weight updates: weight-updates.md
   - "Guides: routing":
       - Route requests: routing.md
       - Gateways and other routers: gateways.md
@@ -35,14 +34,13 @@ nav:
       - Offload to disk: disk.md
       - Retain and warm up: retention.md
       - RAG: rag.md
-      - Cache nodes and quotas: capacity.md
   - "Guides: operations":
       - Deploy: deployment.md
       - Security: security.md
       - RDMA: rdma.md
       - Size a cluster: sizing.md
-      - Scale up and down: cluster.md
-      - Monitor: monitoring.md
+      - Scaling, cache nodes and quotas: cluster.md
+      - Monitoring and the HTTP API: monitoring.md
       - Delete data: purge.md
       - Check the answers: answers.md
       - Troubleshoot: troubleshooting.md
@@ -51,18 +49,13 @@ nav:
       - How vLLM loads and saves: vllm-concepts.md
       - How routing works: routing-concepts.md
       - Architecture: architecture.md
-      - Discovery: discovery.md
       - Benchmarks: performance.md
       - Glossary: glossary.md
   - Reference:
       - Commands and flags: cli.md
       - Connector settings: connector-settings.md
       - vLLM models and features: vllm-models.md
-      - vLLM constants and failures: vllm-reference.md
-      - SGLang features and failures: sglang-reference.md
-      - Router: routing-reference.md
       - Python API: python-api.md
-      - HTTP API: http.md
       - Metrics: metrics.md
       - Disk format: disk-format.md
       - Compatibility: compatibility.md

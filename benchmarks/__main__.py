@@ -44,7 +44,7 @@ SECTIONS = {
 """The benchmarks of ``make bench``: heading in benchmarks/README.md -> name for ``--only`` -> module."""
 MODULES = {name: module for section in SECTIONS.values() for name, module in section.items()}
 SPLICING = ("matching next tokens", "KL", "of ", "TTFT of MeshModel")
-"""Name prefixes of the results on non-prefix KV reuse, which docs/performance.md has instead of the README."""
+"""Name prefixes of the results on non-prefix KV reuse, which docs/rag.md has instead of the README."""
 
 
 def subjects() -> list[str]:

@@ -17,7 +17,7 @@ from typing import Final
 
 from benchmarks.replay_tables.page import markdown, replace_table
 from benchmarks.replay_tables.replays import Replays
-from benchmarks.replay_tables.tables import TABLES
+from benchmarks.replay_tables.tables import PUBLISHED, TABLES
 
 REPOSITORY: Final = Path(__file__).parents[2]
 PRODUCT_FOLDERS: Final = ("mesh", "transport", "discovery")
@@ -38,7 +38,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--chat", type=Path, metavar="TRACE", help="Mooncake's conversation_trace.jsonl")
     parser.add_argument("--coding", type=Path, metavar="TRACE", help="the output of benchmarks.support.agent_trace")
-    parser.add_argument("--only", action="append", choices=TABLES, help="generate only this table; repeatable")
+    parser.add_argument("--only", action="append", choices=TABLES, help="this table, not the manual's; repeatable")
     parser.add_argument("--write", type=Path, metavar="PAGE", help="also put the tables into this page")
     parser.add_argument("--results", type=Path, metavar="DIR", help="save replays here, and reuse those of this commit")
     return parser
@@ -48,7 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Print the selected tables. With ``--write``, also put each into that Markdown file as soon as it is complete."""
     parser = _parser()
     flags = parser.parse_args(arguments)
-    names = flags.only or list(TABLES)
+    names = flags.only or PUBLISHED
 
     # The replays take minutes, so first check that the trace files exist, and that the Markdown file has each table's
     # begin and end markers.

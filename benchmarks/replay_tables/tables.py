@@ -112,6 +112,8 @@ TABLES: Final = {
     "quotas": Table(quotas, ("coding",)),
     "eviction": Table(eviction, ("chat", "coding")),
 }
+PUBLISHED: Final = ("memory", "disks", "policies")
+"""The tables that the manual has."""
 
 
 def _code(text: str) -> str:

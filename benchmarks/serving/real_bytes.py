@@ -3,7 +3,8 @@
 With simulated GPUs the KV cache is scaled down, so checksums and encryption take almost no CPU time. To account for
 them, the benchmark limits kvmesh's host-to-GPU and network bandwidth to these estimates. The competing systems neither
 verify nor encrypt. The constants are for Llama 8B's chunks of 32 MiB: they come from
-``benchmarks.transfer.core_scaling`` and ``benchmarks.engines.loads`` (see "CPU time per GB" in docs/performance.md).
+``benchmarks.transfer.core_scaling`` and ``benchmarks.engines.loads`` on a 2 GHz Xeon. Faster CPUs need less: see "CPU
+time per GB" in docs/performance.md.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.replay_tables import __main__ as command
 from benchmarks.replay_tables.page import BEGIN, END
 from benchmarks.replay_tables.replays import CHUNK_TOKENS, Replays, with_batch_tenant
-from benchmarks.replay_tables.tables import TABLES
+from benchmarks.replay_tables.tables import PUBLISHED, TABLES
 from benchmarks.storage.eviction import SegmentedLruOrder
 from kvmesh.replay.model import TracedRequest
 
@@ -55,8 +55,11 @@ def test_only_the_chosen_table_is_replaced_and_the_manual_has_its_rows(name, fla
 
     first_cells = re.compile(r"^\| (.*?) \|", re.MULTILINE)
     published = table_in(command.REPOSITORY / "docs/performance.md", name)
-    assert first_cells.findall(published) == first_cells.findall(table)
-    assert re.search(r"Commit [0-9a-f]+\.", published)
+    if name in PUBLISHED:
+        assert first_cells.findall(published) == first_cells.findall(table)
+        assert re.search(r"Commit [0-9a-f]+\.", published)
+    else:
+        assert not published
 
 
 def test_quota_table_leaves_out_the_misses_of_the_batch_tenant(flags, page):
@@ -92,8 +95,8 @@ def test_replay_uses_the_given_eviction_policy(tmp_path):
 
 
 def test_missing_marker_is_reported_before_any_replay(flags, page, capsys):
-    page.write_text(page.read_text().replace(END.format(name="eviction"), ""))
-    with pytest.raises(SystemExit, match="no place for the table eviction"):
+    page.write_text(page.read_text().replace(END.format(name="policies"), ""))
+    with pytest.raises(SystemExit, match="no place for the table policies"):
         command.main(flags)
     assert capsys.readouterr().err == ""
 

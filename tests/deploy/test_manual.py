@@ -69,7 +69,7 @@ def test_compose_waits_for_a_node_to_shut_down(name, monkeypatch):
     assert settings.shutdown_s < grace_s(SERVICES[name])
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/vllm.md", "docs/weight-updates.md", "docs/disaggregation.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/vllm.md", "docs/disaggregation.md"])
 def test_vllm_commands_have_a_shutdown_timeout(page):
     commands = re.findall(r"^vllm serve .*", (ROOT / page).read_text(), re.MULTILINE)
     assert [shutdown_timeout_s(command) for command in commands]

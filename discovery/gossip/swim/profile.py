@@ -123,8 +123,8 @@ KVMESH_LAN: Final = replace(
     stream_timeout_s=5.0,
 )
 """kvmesh's default. A crashed peer delays every fetch that is still sent to it, so this profile detects crashes in less
-than half of memberlist's time. That doubles the probes, to about 1 kB/s per node. docs/discovery.md has measurements of
-both profiles."""
+than half of memberlist's time. That doubles the probes, to about 1 kB/s per node. ``make sim ARGS="--figures full"``
+measures both profiles."""
 
 PROFILES: Final = {"lan": KVMESH_LAN, "wan": WAN, "local": LOCAL, "memberlist-lan": LAN}
 """The profiles by the name that ``--profile`` takes."""

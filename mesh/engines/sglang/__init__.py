@@ -23,7 +23,7 @@ Each process of SGLang makes one backend, and calls it from threads of its own.
     steps.py         watches the scheduler's queue and requests
     reports.py       reports them to the agent, for routers and statistics
 
-docs/sglang.md says how to use it, and docs/sglang-reference.md what works.
+docs/sglang.md says how to use it, and what works.
 """
 
 from typing import TYPE_CHECKING, Any

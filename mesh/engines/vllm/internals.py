@@ -1,8 +1,26 @@
 """Everything that patches vLLM, or reads or changes its private state.
 
-vLLM's connector API offers none of this. docs/vllm-reference.md lists each use with its reason, and what happens
-if a release changes it; ``make test-releases`` checks the names in each supported release. This module reads vLLM's
-objects and imports none of them at its top, so that tests can replace them.
+vLLM's connector API offers none of this. ``make test-releases`` checks the names in each supported release. This module
+reads vLLM's objects and imports none of them at its top, so that tests can replace them.
+
+| kvmesh uses | to | if a release changes it |
+|---|---|---|
+| `preprocess_add_request`, wrapped | look up and prefetch during a step | both start a step later |
+| `set_weight_version`, `collective_rpc`, wrapped | notice weight updates | only a cache reset is noticed |
+| the engine core's `is_running` | tell routers of a shutdown | routers notice by refused requests |
+| the engine core's `is_sleeping` | tell a pause from a stall | `doctor` takes a pause for a stall |
+| the GPU worker's memory sizes | pin within what vLLM leaves | a tenth of the GPU stays free |
+| the scheduler's `defer_block_free` | start loads before the GPU is idle | loads wait for the GPU |
+| a step's `finished_recving`, extended | end a load a step earlier | such loads never end |
+| `kv_load_failure_policy`, set | recompute after a failed load | set it yourself, or such requests fail |
+| `user_specified_block_size`, set | keep states right on a CPU | set `--block-size` |
+| a request's `shared_prefix_boundary`, set | get states at checkpoints | only a prompt's last state is saved |
+| a request's `block_hashes`, recomputed | isolate unshareable requests | an internal error is logged |
+| the pool's `unpin_blocks`, blocks' `ref_cnt` | learn when a block is reused | the log says that nothing is shared |
+| the pool's `free_blocks`, wrapped | reuse unsaved windows last | more saves are dropped |
+| the pool's `evict_blocks` | uncache states after their save | an internal error is logged |
+| the pool's `kv_event_queue` | repeat KV events after a reset | an internal error is logged |
+| `ProcessorInputs.get_mm_hashes`, wrapped | hash media alike on all nodes | only equal model paths share them |
 """
 
 from __future__ import annotations
