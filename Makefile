@@ -74,7 +74,7 @@ check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the import layers and the docs
 	@echo "==> check: the documentation" >&2
 	@$(BIN)/python -m tests.docs
 	@$(BIN)/python -m tests.docs.reference --check
-	@$(BIN)/mkdocs build --strict 2>&1 | { grep -v "^INFO" || true; }
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict 2>&1 | { grep -v "^INFO" || true; }
 
 docs: $(MADE)/dev $(MADE)/package ## regenerate the reference pages
 	@$(BIN)/python -m tests.docs.reference

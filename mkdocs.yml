@@ -5,8 +5,22 @@ strict: true
 hooks: [tests/docs/site.py]
 
 theme:
-  name: readthedocs
-  highlightjs: false # it would be loaded from another site
+  name: material
+  font: false # fonts would be loaded from another site
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.top, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme)"
+      toggle: {icon: material/brightness-auto, name: Switch to light mode}
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/weather-sunny, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/weather-night, name: Follow the system}
+
+markdown_extensions:
+  - pymdownx.highlight: {default_lang: bash} # most blocks without a language are commands
+  - pymdownx.superfences
 
 extra_css: [site.css]
 

@@ -29,7 +29,7 @@ MARKUP_OR_FLAG = re.compile(r"<pre\b.*?</pre>|<[^>]*>|(?<![\w-])(?P<flag>--[a-z]
 
 def on_config(config):
     """Generate GitHub-style heading anchors, so that links work both on GitHub and on the docs site."""
-    config.mdx_configs["toc"] = {"slugify": lambda heading, _: anchor_of(heading)}
+    config.mdx_configs["toc"] = {"slugify": lambda heading, _: anchor_of(heading), "permalink": True}
 
 
 def on_files(files, config):
