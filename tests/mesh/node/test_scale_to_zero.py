@@ -99,8 +99,13 @@ def test_drain_to_a_small_disk_keeps_the_most_valuable_chunks_and_logs_the_loss(
     assert "16 chunks are on 1 peers; lost: 32 chunks" in caplog.text
 
 
+@pytest.mark.virtual_time
 def test_cache_node_disk_evicts_the_coldest_drained_chunks_first(agents):
-    cache, host = cluster(agents, cache_memory=64, cache_disk=48)
+    cache, host = cluster(agents, cache_memory=64, cache_disk=48, prompts=PROMPTS[:1])
+    agents.advance(10)  # a chunk's age arrives only as exactly as its offer is fast
+    for keys in PROMPTS[1:]:
+        host.put(keys)
+
     terminate(host)
     cache.settle()
 
