@@ -27,6 +27,7 @@ from tests.vllm.servers import Server, Servers
 
 TEXT = "The lighthouse keeper wrote down the weather, the ships, and what the sea had brought. " * 40
 """Some 700 tokens."""
+BUSY_CLIENTS = 4
 
 
 @dataclass
@@ -91,7 +92,7 @@ def _queue_s(agent: kvmesh.Mesh, node: str) -> float:
 
 
 @contextmanager
-def _kept_busy(server: Server, clients: int = 4) -> Iterator[None]:
+def _kept_busy(server: Server) -> Iterator[None]:
     """Keep new prompts queued at `server`, however fast it prefills them."""
     is_over = threading.Event()
     first_tokens = itertools.count(1000)
@@ -101,8 +102,8 @@ def _kept_busy(server: Server, clients: int = 4) -> Iterator[None]:
             first = next(first_tokens)
             server.ask(range(first, first + 800), max_tokens=1)
 
-    with ThreadPoolExecutor(clients) as pool:
-        sending = [pool.submit(send_prompts) for _ in range(clients)]
+    with ThreadPoolExecutor(BUSY_CLIENTS) as pool:
+        sending = [pool.submit(send_prompts) for _ in range(BUSY_CLIENTS)]
         try:
             yield
         finally:
