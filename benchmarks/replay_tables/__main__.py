@@ -38,7 +38,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--chat", type=Path, metavar="TRACE", help="Mooncake's conversation_trace.jsonl")
     parser.add_argument("--coding", type=Path, metavar="TRACE", help="the output of benchmarks.support.agent_trace")
-    parser.add_argument("--only", action="append", choices=TABLES, help="this table, not the manual's; repeatable")
+    parser.add_argument("--only", action="append", choices=TABLES, help="repeatable; default: the manual's tables")
     parser.add_argument("--write", type=Path, metavar="PAGE", help="also put the tables into this page")
     parser.add_argument("--results", type=Path, metavar="DIR", help="save replays here, and reuse those of this commit")
     return parser
