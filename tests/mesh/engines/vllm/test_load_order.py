@@ -126,7 +126,11 @@ def test_hit_in_memory_is_answered_while_slower_loads_are_held_up(hosts, source,
     local = engine.ask("local", here)
     step_until(engine, local.is_finished, "the hit in memory is answered")
     assert "local" in {load.request_id for load in hosts.started}
-    assert not any(request.is_finished() for request in slow)
+
+    # A request that waits for blocks is prefetched meanwhile, and may then be a hit in memory itself.
+    held_up = {load.request_id for load in hosts.started if load.source == source}
+    assert not held_up & {request.request_id for request in slow if request.is_finished()}
+    assert held_up
 
     hosts.may_continue.set()
     engine.run()
