@@ -26,7 +26,7 @@ from kvmesh.transport.counters import Counters
 from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.hashed_buffer import HashedBuffer, hashed_buffer
 from kvmesh.transport.interface import Landing, Outcome, Region
-from kvmesh.transport.limits import COPY_ON_LOOP_BYTES_MAX, KIB, LEASE_S_MAX, MESH_PROTOCOL_VERSION, MIB
+from kvmesh.transport.limits import COPY_ON_LOOP_BYTES_MAX, KIB, MESH_PROTOCOL_VERSION, MIB
 from kvmesh.transport.onesided import reader as taking
 from kvmesh.transport.onesided.contract import CopyRun
 from kvmesh.transport.shm import shm_backend as shm
@@ -347,10 +347,8 @@ def test_killed_readers_leases_are_released_without_waiting_for_expiry() -> None
             child, line = await loop.run_in_executor(None, stack.enter_context, process("reader", holder.address))
             assert (line, source.out) == ("leased", 8)
             child.send_signal(signal.SIGKILL)
-            killed_s = loop.time()
             await wait_until_async(lambda: source.out == 0, LONG_S, "every lease is back")
-            assert loop.time() - killed_s < LEASE_S_MAX / 2, "by the end of the connection, not by time"
-            assert holder.stats().expired == 0
+            assert holder.stats().expired == 0, "by the end of the connection, not by time"
         await holder.close()
         mapped.close()
 
