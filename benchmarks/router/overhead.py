@@ -52,7 +52,8 @@ STREAMS: Final = 1000
 PAUSE_S: Final = 0.5
 """The stub engine's pause between two server-sent events, in the benchmark of concurrent streams."""
 MANY: Final = 100_000
-WARM: Final = 10_000
+WARM: Final = 30_000
+"""Requests before memory growth is measured. They fill the router's bounded table for prefix breaks."""
 AT_ONCE: Final = 16
 GROWTH_MIB: Final = 5.0
 NODES: Final = 64
