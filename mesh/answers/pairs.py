@@ -85,23 +85,27 @@ def _best_pair(writers: Sequence[Replica], readers: Sequence[Replica]) -> Pair |
     return Pair(writer, max(others, key=lambda reader: (reader.terms.loads, reader.node != writer.node)))
 
 
-def named_pair(text: str, replicas: Sequence[Replica]) -> Pair:
-    """The pair of ``--pair WRITER,READER``, each a node's name or an engine's URL. Raises `SettingsError`."""
+def named_pair(text: str, replicas: Sequence[Replica], obstacles: Sequence[str] = ()) -> Pair:
+    """The pair of ``--pair WRITER,READER``, each a node's name or an engine's URL. Raises `SettingsError`.
+
+    `obstacles`: a sentence for each engine that cannot be tried, for the error message.
+    """
     names = [name.strip() for name in text.split(",")]
     if len(names) != 2:
         raise SettingsError(f"--pair {text!r}: use WRITER,READER, each the name of a node or the URL of an engine")
 
-    writers, readers = (_named(name, replicas) for name in names)
+    writers, readers = (_named(name, replicas, obstacles) for name in names)
     candidates = [(writer, reader) for writer in writers for reader in readers if writer is not reader]
     if not candidates:
         raise SettingsError(f"--pair {text!r} names only one engine")
     return Pair(*min(candidates, key=lambda pair: (bool(why_unshared(*pair)), pair[0].model != pair[1].model)))
 
 
-def _named(name: str, replicas: Sequence[Replica]) -> list[Replica]:
+def _named(name: str, replicas: Sequence[Replica], obstacles: Sequence[str]) -> list[Replica]:
     wanted = parse_url(name, flag="--pair") if "://" in name else name
     found = [replica for replica in replicas if wanted in (replica.node, replica.url)]
     if not found:
-        others = f"These can: {listed(list(map(str, replicas)))}" if replicas else "Nor has any other node"
-        raise SettingsError(f"--pair: {name!r} has no engine that can be tried. {others}")
+        others = f"These can be tried: {listed(list(map(str, replicas)))}" if replicas else "No other node has one"
+        causes = [obstacle for obstacle in obstacles if wanted in obstacle.split()]
+        raise SettingsError(". ".join([f"--pair: {name!r} has no engine that can be tried", *causes, others]))
     return found

@@ -95,6 +95,8 @@ class Agents:
         """Why an engine that should be running cannot be tried; empty if it can, or if another one stands for it."""
         if status.state in ("down", "leaving") or load.of(status.url).newest_report.is_headless:
             return ""
+        if status.state == "starting":
+            return "is starting: wait until kvmesh nodes lists it as up"
         if status.state != "up":
             return f"is {status.state}: run kvmesh doctor there"
         if not status.url:

@@ -19,6 +19,10 @@ FLAGS = ["--dtype", DTYPE, "--sleep-on-idle"]
 """Otherwise the idle servers spin, and leave the busy one a third of the cores."""
 
 
+def engine_states(mesh):
+    return [engine["state"] for node in mesh.nodes()["nodes"] for engine in node["engines"]]
+
+
 def test_equal_weights_pass_and_the_base_models_under_the_same_revision_fail(tmp_path):
     instruct = smollm2(tmp_path / "instruct")
     models = {"a": instruct, "b": instruct, "base": smollm2(tmp_path / "base", is_base=True)}
@@ -35,6 +39,7 @@ def test_equal_weights_pass_and_the_base_models_under_the_same_revision_fail(tmp
             server.ask(text(300), 1)  # the first lookup compiles SGLang's hash function
         mesh = stack.enter_context(kvmesh.connect(agent.socket))
         wait_until(lambda: sum(len(model.engine_urls) for model in mesh.cluster_models()) >= 3, 60, "all report")
+        wait_until(lambda: engine_states(mesh) == ["up"] * 3, 60, "none is starting")
 
         code, row = check_pair(cluster, agent, "a,b")
         assert (code, row["reason"], row["loaded_tokens"]) == (0, "", 3072)

@@ -32,7 +32,7 @@ def check_answers(entry: ClusterClient, key_file: Path | None, named: Sequence[s
     agents = Agents(entry, lambda address: ControllerClient(address, key_file))
     replicas, untried = agents.replicas()
     if named:
-        pairs = [named_pair(text, replicas) for text in named]
+        pairs = [named_pair(text, replicas, untried) for text in named]
         untried = []
     else:
         pairs = list(default_pairs(replicas))

@@ -9,7 +9,7 @@ from kvmesh.answers.pairs import default_pairs, named_pair, why_unshared
 from kvmesh.answers.replicas import Agents, Replica
 from kvmesh.cli.entry import main
 from kvmesh.keys.namespace_set import AttentionWindow, NamespaceSet
-from kvmesh.protocol.engine_report import LoadTerms
+from kvmesh.protocol.engine_report import EngineReport, LoadTerms
 from kvmesh.transport.errors import SettingsError
 from tests.support.content import space_of
 
@@ -88,6 +88,26 @@ def test_cluster_without_a_pair_is_not_proven(agents, capsys, url):
     assert (code, document["verdict"]) == (2, "not_proven")
     assert [row["verdict"] for row in document["pairs"]] == ["not_shared"] * bool(url)
     assert ("has no known URL" in str(document["untried"])) == (url == "")
+
+
+@pytest.mark.slow  # starts an agent and the command
+@pytest.mark.parametrize(
+    ("url", "report", "cause"),
+    [
+        ("", EngineReport(), "has no known URL"),
+        ("http://127.0.0.1:1", EngineReport(is_starting=True), "is starting: wait"),
+        ("http://127.0.0.1:1", EngineReport(is_paused=True), "is asleep"),
+    ],
+    ids=["no URL", "starting", "paused"],
+)
+def test_named_pair_that_cannot_be_tried_says_why(agents, capsys, url, report, cause):
+    agents.start("a")
+    mesh = agents.mesh("a")
+    mesh.tell_load(0, serves={"m": SPACE}, url=url, report=report)
+    mesh.stats()
+
+    assert main(["doctor", "--answers", "--pair", "a,b", "--agent", str(mesh.socket)]) != 0
+    assert cause in " ".join(capsys.readouterr().err.split())
 
 
 def test_loopback_url_of_another_host_is_not_tried(agents):
