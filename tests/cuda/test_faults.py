@@ -1,8 +1,11 @@
 """Hollow models with full caches on the GPU and in the agent, under aborts, preemptions, a killed agent and sleep."""
 
 import contextlib
+import itertools
 import random
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from urllib.error import HTTPError
 
 import pytest
 
@@ -32,12 +35,23 @@ def converse(engine, seed):
 
 @contextlib.contextmanager
 def traffic(engine, first_seed):
-    """Conversations that are loading when the block begins. All their requests must succeed."""
+    """Conversations that are loading when the block begins, and go on until it ends. All requests must succeed."""
     loads = engine.metric("vllm:kvmesh_loads_total")
+    has_ended = threading.Event()
+
+    def run_client(seed):
+        for next_seed in itertools.count(seed, 101):
+            converse(engine, next_seed)
+            if has_ended.is_set():
+                return
+
     with ThreadPoolExecutor(CLIENTS) as threads:
-        results = [threads.submit(converse, engine, first_seed + client) for client in range(CLIENTS)]
-        wait_until(lambda: engine.metric("vllm:kvmesh_loads_total") > loads, 120, "a load begins", every_s=0.1)
-        yield
+        results = [threads.submit(run_client, first_seed + client) for client in range(CLIENTS)]
+        try:
+            wait_until(lambda: engine.metric("vllm:kvmesh_loads_total") > loads, 120, "a load begins", every_s=0.1)
+            yield
+        finally:
+            has_ended.set()
 
     for result in results:
         result.result()
@@ -63,8 +77,10 @@ def test_no_request_fails_and_no_byte_is_wrong(hosts, model_type):
         preemptions = engine.metric("vllm:num_preemptions_total")
 
         def preempt_all():
-            with contextlib.suppress(OSError):  # vLLM refuses the reset while a load holds blocks
+            try:
                 engine.post("/reset_prefix_cache?reset_running_requests=true").close()
+            except HTTPError as refusal:  # vLLM refuses the reset while a load holds blocks
+                refusal.close()
             return engine.metric("vllm:num_preemptions_total") >= preemptions + 3
 
         wait_until(preempt_all, 120, "running requests are preempted", every_s=1)
