@@ -85,9 +85,18 @@ def sources():
     ]
 
 
+def install_stubs():
+    """Also unloads the installed engines and their connectors, which the check of names has imported."""
+    packages = ("vllm.", "sglang.", "kvmesh.engines.vllm.", "kvmesh.engines.sglang.")
+    for name in [name for name in sys.modules if f"{name}.".startswith(packages)]:
+        del sys.modules[name]
+
+    sys.meta_path.insert(0, StandIns)
+
+
 def import_from_engine(engine, name):
     if StandIns not in sys.meta_path:
-        sys.meta_path.insert(0, StandIns)
+        install_stubs()
     return getattr(import_module(f"kvmesh.engines.{engine}"), name)
 
 
