@@ -43,8 +43,8 @@ SECTIONS = {
 }
 """The benchmarks of ``make bench``: heading in benchmarks/README.md -> name for ``--only`` -> module."""
 MODULES = {name: module for section in SECTIONS.values() for name, module in section.items()}
-SPLICING = ("matching next tokens", "KL", "of ", "TTFT of MeshModel")
-"""Name prefixes of the results on non-prefix KV reuse, which docs/rag.md has instead of the README."""
+IN_MANUAL = ("matching next tokens", "KL", "of ", "TTFT of MeshModel", "CPU time for a streamed", "a decision among")
+"""Name prefixes of the results that docs/rag.md and docs/performance.md have instead of the README."""
 
 
 def subjects() -> list[str]:
@@ -92,10 +92,10 @@ def write(page: Path, text: str) -> None:
 
 
 def _is_shown(row: Mapping[str, Any]) -> bool:
-    """Whether a result belongs in the README's tables: it has a performance goal and is not about non-prefix KV reuse,
-    or it reports a skipped or failed benchmark (such rows have no unit)."""
+    """Whether a result belongs in the README's tables: it has a performance goal and is not in the manual, or it
+    reports a skipped or failed benchmark (such rows have no unit)."""
     is_main = row["goal"] is not None or row["goal_ratio"] is not None
-    return (is_main and not row["name"].startswith(SPLICING)) or not row["unit"]
+    return (is_main and not row["name"].startswith(IN_MANUAL)) or not row["unit"]
 
 
 def _markdown_row(row: Mapping[str, Any]) -> str:
