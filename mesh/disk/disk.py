@@ -85,6 +85,8 @@ class Disk:
         self.counts: Counter[str] = Counter()
         self.on_change: Callable[[Sequence[Chunk], bool], None] = lambda _chunks, _admitted: None
         """Called with chunks that were added to the disk (True) or removed from it (False)."""
+        self.before_eviction: Callable[[Chunk, bytes], None] = lambda _victim, _key: None
+        """See `Store.before_eviction`."""
         self.on_out: Callable[[], None] = lambda: None
         """Called when the disk is taken out of service."""
 
@@ -286,6 +288,11 @@ class Disk:
             return without_thread(lambda: done([(Outcome.NOT_HELD, 0)] * len(wants)))
         return self._opened.reader.read(wants, done, is_use=is_use)
 
+    def evict(self, victims: Iterable[Chunk], key: bytes) -> None:
+        """See `Store.evict`."""
+        with self._removing():
+            self.index.evict(victims, key)
+
     def touch(self, keys: Sequence[bytes], *, is_hit: bool = False) -> None:
         """Mark `keys`, and the chunks read since the last call, as recently used (`Store.touch_piece`).
 
@@ -403,6 +410,7 @@ class Disk:
             keep_share=self._keep_share,
             retention=self._retention,
             order=order,
+            before_eviction=lambda victim, key: self.before_eviction(victim, key),  # it is set after the index
         )
         index.add_owner(self)
         return index

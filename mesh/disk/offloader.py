@@ -69,6 +69,10 @@ class Offloader:
         """The number of queued chunks whose write has not started."""
         return len(self._unplaced) + sum(map(len, self._queues.values()))
 
+    def waiting_for(self, disk: Disk) -> int:
+        """The number of queued chunks that may need room on `disk`."""
+        return len(self._unplaced) + len(self._queues[disk])
+
     def __contains__(self, key: bytes) -> bool:
         return key in self._unplaced or any(self._is_due(key, disk) for disk in self._disks)
 

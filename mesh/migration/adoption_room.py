@@ -1,13 +1,13 @@
 """How much of a draining peer's offer fits into one store. No I/O.
 
 An offered chunk may use free space, or evict a colder chunk, or a chunk whose tenant is over quota while the
-offer's tenant is not.
+offer's tenant is not. Free space counts only where the chunk fits: a full store has many holes of smaller chunks.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from kvmesh.protocol.queries import SECONDS_MAX, AdoptQuery, BoundedAdoptQuery
@@ -34,10 +34,11 @@ def fitting_chunks(
     that are still queued for writing to `store`."""
     order = store.order
     offered_keys = {offered.key for offered in offer.chunks}
-    candidates = (chunk for chunk in order.victims(offer.parent) if chunk.key not in offered_keys)
+    others = (chunk for chunk in order.victims(offer.parent) if chunk.key not in offered_keys)
+    candidates = _with_gains(others, offer.chunk_bytes)
     bound_s = idle_bound_s(offer)
 
-    room_bytes = store.extents.free_bytes - pending_bytes
+    room_bytes = store.extents.usable_bytes(offer.chunk_bytes) - pending_bytes
     added_bytes = 0
     freed_bytes: Counter[Tenant] = Counter()
     victims: list[Chunk] = []
@@ -59,14 +60,14 @@ def fitting_chunks(
 
         added_bytes += page_aligned(offer.chunk_bytes)
         while room_bytes < added_bytes:
-            victim = next(candidates, None)
+            victim, gained_bytes = next(candidates, (None, 0))
             if victim is None or not may_evict(victim, offered.idle_s):
                 return Fit(count, victims, is_full=True)
             if not may_evict(victim, bound_s):
                 return Fit(count, victims)
 
             victims.append(victim)
-            room_bytes += page_aligned(victim.size_bytes)
+            room_bytes += gained_bytes
             if order.quotas is not None:
                 freed_bytes[order.quotas.owners[victim]] += page_aligned(victim.size_bytes)
     return Fit(len(offer.chunks), victims)
@@ -77,15 +78,16 @@ def idle_bound_s(offer: AdoptQuery) -> float:
     return offer.evicts_idle_s if isinstance(offer, BoundedAdoptQuery) else 0.0
 
 
-def next_victims(store: Store, size_bytes: int) -> list[Chunk]:
-    """The chunks that `store` would evict to make room for `size_bytes`."""
-    lacking_bytes = size_bytes - store.extents.free_bytes
-    candidates = store.order.victims()
+def next_victims(store: Store, count: int, chunk_bytes: int) -> list[Chunk]:
+    """The chunks that `store` would evict to make room for `count` chunks of `chunk_bytes`."""
+    lacking_bytes = count * page_aligned(chunk_bytes) - store.extents.usable_bytes(chunk_bytes)
+    candidates = _with_gains(store.order.victims(), chunk_bytes)
 
     victims = []
-    while lacking_bytes > 0 and (victim := next(candidates, None)) is not None:
+    while lacking_bytes > 0 and (candidate := next(candidates, None)) is not None:
+        victim, gained_bytes = candidate
         victims.append(victim)
-        lacking_bytes -= page_aligned(victim.size_bytes)
+        lacking_bytes -= gained_bytes
     return victims
 
 
@@ -93,3 +95,20 @@ def coldest_idle_s(store: Store) -> float:
     """The idle time of the chunk that `store` would evict next; 0 if it can evict none."""
     victim = next(store.order.victims(), None)
     return 0.0 if victim is None else min(max(0.0, store.order.idle_s(victim)), SECONDS_MAX)
+
+
+def _with_gains(victims: Iterable[Chunk], chunk_bytes: int) -> Iterator[tuple[Chunk, int]]:
+    """Each victim, with the room that its eviction adds for chunks of `chunk_bytes`.
+
+    As in `kvmesh.store.room`, small victims make room once they add up to a chunk, and what is left over stays a hole.
+    """
+    extent_bytes = page_aligned(chunk_bytes)
+    small_bytes = 0
+    for victim in victims:
+        victim_bytes = page_aligned(victim.size_bytes)
+        small_bytes += victim_bytes
+        if small_bytes < extent_bytes:
+            yield victim, 0
+        else:
+            yield victim, max(1, victim_bytes // extent_bytes) * extent_bytes
+            small_bytes = 0

@@ -23,9 +23,7 @@ REPORTED_MAX: Final = 16_384
 class Displacement:
     """The chunks that this node evicts for the drains of its peers.
 
-    Engines keep storing chunks during a drain, so not every eviction is the drain's. The victims that an offer expected
-    (`adoption_room`) always count. Quotas and overlapping offers may evict others, and those count too, as far as they
-    exceed the size of the chunks that came from elsewhere.
+    Engines keep storing chunks during a drain, so an eviction counts only if it makes room for one of the drain's.
 
     `is_held(key)`: whether this node has the chunk in any tier.
     """
@@ -33,49 +31,32 @@ class Displacement:
     def __init__(self, is_held: Callable[[bytes], object]) -> None:
         self._is_held = is_held
         self._open_offers: list[set[bytes]] = []
-        """The keys of each open offer."""
+        """For each open offer, the keys of the chunks that need room because of it."""
         self._evicted: BoundedDict[bytes, Chunk] = BoundedDict(REPORTED_MAX)
-        """The chunks that have left memory or a disk during the open offers."""
-        self._other_bytes = 0
-        """The size of the chunks that memory has admitted during the open offers, and that none of them brought."""
+        """The chunks that have left memory or a disk for the open offers."""
 
     @contextlib.contextmanager
-    def offer(self, query: AdoptQuery) -> Iterator[None]:
-        """Record evictions while an offer is open."""
+    def offer(self, query: AdoptQuery) -> Iterator[set[bytes]]:
+        """Record the evictions for an offer. Yields its keys; add those of other chunks that it has written."""
         keys = {chunk.key for chunk in query.chunks}
         self._open_offers.append(keys)
         try:
-            yield
+            yield keys
         finally:
-            self._open_offers.remove(keys)
+            self._open_offers = [other for other in self._open_offers if other is not keys]
             if not self._open_offers:
                 self._evicted.clear()
-                self._other_bytes = 0
 
-    def admitted(self, chunk: Chunk) -> None:
-        """This chunk has entered memory."""
-        if self._open_offers and not any(chunk.key in keys for keys in self._open_offers):
-            self._other_bytes += chunk.size_bytes
+    def evicting(self, victim: Chunk, key: bytes) -> None:
+        """`victim` is leaving memory or a disk, to make room for the chunk `key`."""
+        if self._open_offers and any(key in keys for keys in self._open_offers):
+            self._evicted.put(victim.key, victim)
 
-    def evicted(self, chunks: Iterable[Chunk]) -> None:
-        """These chunks are leaving memory or a disk."""
-        if self._open_offers:
-            for chunk in chunks:
-                self._evicted.put(chunk.key, chunk)
-
-    def take(self, expected: Iterable[Chunk]) -> list[EvictedChunk]:
-        """The chunks to report at the end of an offer, given the victims that it expected. Each is reported once."""
-        expected_keys = {chunk.key for chunk in expected}
-        gone = [chunk for chunk in self._evicted.values() if not (chunk.doomed or self._is_held(chunk.key))]
+    def take(self) -> list[EvictedChunk]:
+        """The chunks to report at the end of an offer. Each is reported once. A slice is never a last copy."""
+        gone = [chunk for chunk in self._evicted.values() if not (chunk.whole or self._is_held(chunk.key))]
         self._evicted.clear()
-
-        reported = []
-        for chunk in gone:
-            if self._other_bytes > 0 and chunk.key not in expected_keys:
-                self._other_bytes -= chunk.size_bytes
-            elif not chunk.whole:  # a slice is never a last copy
-                reported.append(EvictedChunk(bytes(chunk.key), chunk.size_bytes))
-        return reported
+        return [EvictedChunk(bytes(chunk.key), chunk.size_bytes) for chunk in gone]
 
 
 class DisplacedChunks:

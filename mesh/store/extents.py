@@ -92,6 +92,12 @@ class ExtentAllocator:
         """Whether some hole is large enough for `size_bytes`."""
         return bool(self._sizes) and self._sizes[-1] >= size_bytes
 
+    def usable_bytes(self, size_bytes: int) -> int:
+        """The free space that chunks of `size_bytes` can take. A full store with mixed sizes has many smaller holes."""
+        needed_bytes = page_aligned(size_bytes)
+        large_enough = self._sizes[bisect_left(self._sizes, needed_bytes) :]
+        return sum(len(self._offsets_of_size[size]) * (size - size % needed_bytes) for size in large_enough)
+
     def holes(self) -> list[tuple[int, int]]:
         """The free extents, (offset, size) each."""
         return list(self._size_at.items())

@@ -51,6 +51,7 @@ class Occupancy(Protocol):
 class RoomRequest:
     """The room that one new chunk needs, and what must stay."""
 
+    key: bytes
     size_bytes: int
     """Page-aligned."""
     prefix_end: bytes
@@ -90,7 +91,7 @@ class _Window(NamedTuple):
 class RoomMaker:
     """Frees contiguous space in one store.
 
-    `evict`: removes a chunk without freeing its extent.
+    `evict(victim, key)`: removes a chunk for the new chunk `key`, without freeing its extent.
     `move`: copies a chunk to another offset. None if the store cannot move chunks.
     """
 
@@ -99,7 +100,7 @@ class RoomMaker:
         extents: ExtentAllocator,
         order: Eviction,
         kept: KeptChunks,
-        evict: Callable[[Chunk], None],
+        evict: Callable[[Chunk, bytes], None],
         move: Callable[[Chunk, int], None] | None,
     ) -> None:
         self.by_offset: dict[int, Chunk] = {}
@@ -187,7 +188,7 @@ class RoomMaker:
             if victim in left:
                 claimed.append(Extent(victim.offset, victim.size_bytes))
                 del left[victim]
-                self._evict(victim)
+                self._evict(victim, request.key)
             else:
                 self._drop(victim, request)
 
@@ -244,7 +245,7 @@ class RoomMaker:
     def _drop(self, victim: Chunk, request: RoomRequest) -> int:
         """Evict a chunk. Returns the offset of the hole that it leaves."""
         request.evicted_bytes += page_aligned(victim.size_bytes)
-        self._evict(victim)
+        self._evict(victim, request.key)
         return self._extents.free(victim.offset, victim.size_bytes)
 
     def _victim(self, request: RoomRequest) -> Chunk | None:

@@ -2,7 +2,7 @@
 offered ahead of it.
 
 The *window* is the chunks that will be evicted next: the coldest `WINDOW_SHARE` of memory, or as much as was admitted
-in the last seconds if that is more, minus the free bytes. Each chunk in it that has no other copy is offered with its
+in the last seconds if that is more, minus the free space. Each chunk in it that has no other copy is offered with its
 whole prefix, since routers and fetches match from the first chunk. Pinned and retained chunks stay anyway, and finished
 or superseded ones will not be reused. Chunks with a TTL are not offered: fetching them back would lose the TTL.
 
@@ -58,11 +58,14 @@ class SpillPlanner:
         self._given_bytes: Counter[str] = Counter()
         self._admitted_bytes = 0.0
         self._counted_at = -math.inf
+        self._largest_bytes = 1
+        """Only holes of this size count as free space: a full store has many smaller ones, which delay no eviction."""
 
     def admitted(self, size_bytes: int, now: float) -> None:
         """Count a chunk that was admitted to memory."""
         self._admitted_bytes = self._recent_bytes(now) + size_bytes
         self._counted_at = now
+        self._largest_bytes = max(self._largest_bytes, size_bytes)
 
     def is_last_copy(self, chunk: Chunk) -> bool:
         """Whether a chunk should be spilled: it has no safe copy on another node, and is not exempt from spilling."""
@@ -76,7 +79,7 @@ class SpillPlanner:
         store = self._store
         quotas = store.order.quotas
         window_bytes = max(WINDOW_SHARE * store.capacity_bytes, self._recent_bytes(now))
-        left_bytes = window_bytes - store.extents.free_bytes
+        left_bytes = window_bytes - store.extents.usable_bytes(self._largest_bytes)
 
         self._candidates.clear()
         looked_at = 0

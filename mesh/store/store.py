@@ -67,7 +67,7 @@ class Store:
         retention: RetentionTable | None = None,
         order: Eviction | None = None,
         copy: Callable[[int, int, int], None] | None = None,
-        before_eviction: Callable[[Chunk], None] = lambda _chunk: None,
+        before_eviction: Callable[[Chunk, bytes], None] = lambda _victim, _key: None,
     ) -> None:
         """Create an empty store.
 
@@ -93,7 +93,7 @@ class Store:
         self.space_bytes: dict[bytes, int] = {}
         """The bytes of the held chunks, by namespace."""
         self.before_eviction = before_eviction
-        """Called before a chunk is evicted, while it still has its retention."""
+        """Called with a victim, while it still has its retention, and with the key of the chunk that needs its room."""
 
         self._copy = copy
         self._chunks = self.order.chunks
@@ -421,6 +421,12 @@ class Store:
                 self._remove(chunk)
         return held_keys
 
+    def evict(self, victims: Iterable[Chunk], key: bytes) -> None:
+        """Evict chunks that `order` has just named as its next victims, ahead of the write of the chunk `key`."""
+        for victim in victims:
+            self._evict(victim, key)
+            self.extents.free(victim.offset, victim.size_bytes)
+
     def quarantine(self, chunk: Chunk) -> bool:
         """Remove a corrupt chunk, and do not reuse its extent for a while. False if the chunk is not held any more."""
         if self._chunks.get(chunk.key) is not chunk:
@@ -501,7 +507,7 @@ class Store:
             return None  # all chunks are leased, so skip the search for a victim
 
         spared = self._places.up_to(key, prefix_end, places) if place else ()
-        return self._room.allocate(RoomRequest(page_aligned(size_bytes), prefix_end, spared, evicts_kept), self)
+        return self._room.allocate(RoomRequest(key, page_aligned(size_bytes), prefix_end, spared, evicts_kept), self)
 
     def _add(self, chunk: Chunk, *, is_ranked: bool = False) -> None:
         self.order.add(chunk, is_ranked=is_ranked)
@@ -516,9 +522,9 @@ class Store:
         self._room.by_offset[offset] = self._room.by_offset.pop(chunk.offset)
         chunk.offset = offset
 
-    def _evict(self, chunk: Chunk) -> None:
+    def _evict(self, chunk: Chunk, key: bytes) -> None:
         self._counts["evicted"] += 1
-        self.before_eviction(chunk)
+        self.before_eviction(chunk, key)
         self._forget(chunk)
 
     def _remove(self, chunk: Chunk) -> None:

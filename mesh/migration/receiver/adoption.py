@@ -17,7 +17,6 @@ import contextlib
 import itertools
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Literal
 
 from kvmesh.disk.tier import DiskTier
 from kvmesh.fetch.directory import Directory
@@ -27,7 +26,7 @@ from kvmesh.migration.adoption_room import Fit, coldest_idle_s, fitting_chunks
 from kvmesh.migration.displacement import Displacement
 from kvmesh.migration.offers import pull
 from kvmesh.migration.receiver.adopted_terms import AdoptedTerms
-from kvmesh.migration.receiver.write_through import WriteThrough
+from kvmesh.migration.receiver.write_through import OnSaving, WriteThrough
 from kvmesh.protocol.queries import (
     AdoptAnswer,
     AdoptQuery,
@@ -42,9 +41,6 @@ from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.store import Store
 from kvmesh.tiers.held_chunks import HeldChunks
-
-_Route = Literal["memory", "behind", "through"]
-"""Where drained chunks go: only to memory, to a disk after the response, or to a disk before it."""
 
 
 class Adopter:
@@ -80,6 +76,8 @@ class Adopter:
         self._through = WriteThrough(store, disk, held)
         self.terms = AdoptedTerms(store, held, self._turn, lambda: self.is_stopping)
         self.displacement = Displacement(held.get)
+        for each in disk.disks:
+            each.before_eviction = self.displacement.evicting
 
     @property
     def is_busy(self) -> bool:
@@ -105,16 +103,17 @@ class Adopter:
             self._held.provenance.learn(query.facts, labels_are_names=False)
             answer = BoundedAdoptAnswer(self.is_stopping)
         else:
-            with self.displacement.offer(query):
-                answer = await self._take(query, now)
+            with self.displacement.offer(query) as written:
+                answer = await self._take(query, now, written.update)
+                answer.evicted = self.displacement.take()
 
-        self._report_room(answer)
+        self._report_room(answer, query.chunk_bytes)
         if isinstance(query, BoundedAdoptQuery):
             return answer
         return AdoptAnswer(answer.is_stopping, answer.chunks, answer.is_full, answer.free_bytes)
 
     # --- drains ----------------------------------------------------------------------------------------------------
-    async def _take(self, query: AdoptQuery, now: float) -> BoundedAdoptAnswer:
+    async def _take(self, query: AdoptQuery, now: float, on_saving: OnSaving) -> BoundedAdoptAnswer:
         deadline = now + query.within_s
         passing: list[Chunk] = []
         try:
@@ -122,14 +121,14 @@ class Adopter:
                 if self.is_stopping:
                     return BoundedAdoptAnswer(is_stopping=True)
 
-                fit, route = await self._make_room(query, now)
+                fit, waits_for_disks = await self._make_room(query, now, on_saving)
                 offered = list(self.terms.within_shares(query.chunks[: fit.chunks], page_aligned(query.chunk_bytes)))
                 new = await self._adopt_chunks(query, offered, now)
                 count = self._held.prefix_length([chunk.key for chunk in offered])
-                if route == "through":
-                    passing = self._through.begin(new)
-                elif route == "behind":
-                    self._through.write_behind(new, holds=self._settings.is_cache_node)
+                if waits_for_disks:
+                    passing = self._through.begin(query, new, now)
+                else:
+                    self._through.write_behind(query, new, now, holds=self._settings.is_cache_node)
 
                 # The next offer's check of the retention budget depends on the disks' usage.
                 await self._through.wait_for_writes([chunk.key for chunk in offered if chunk.keep], deadline)
@@ -144,8 +143,6 @@ class Adopter:
             answer.is_full = fit.is_full and not is_opening
             answer.has_failed = fit.is_full and is_opening
             answer.is_at_bound = not (count or fit.is_full)
-
-        answer.evicted = self.displacement.take(fit.victims)
         return answer
 
     @contextlib.asynccontextmanager
@@ -158,8 +155,9 @@ class Adopter:
         finally:
             self._turn.release()
 
-    async def _make_room(self, query: AdoptQuery, now: float) -> tuple[Fit, _Route]:
-        """How much of an offer fits, and where it goes. Raises `TimeoutError` if the disks are slow."""
+    async def _make_room(self, query: AdoptQuery, now: float, on_saving: OnSaving) -> tuple[Fit, bool]:
+        """How much of an offer fits, and whether it must be on a disk before the response. Raises `TimeoutError` if the
+        disks are slow."""
         self._held.provenance.learn(query.facts, labels_are_names=True)  # quotas need the tenant
 
         for key, used_s in _last_uses(query, now).items():
@@ -167,21 +165,19 @@ class Adopter:
             self._disk.used_at(key, used_s)
 
         if self._disk.usable:
-            count = self._chunks_within(query, self._free_memory_bytes())
+            count = self._chunks_within(query, self._free_memory_bytes(query.chunk_bytes))
             is_memory_only = isinstance(query, BoundedAdoptQuery) and query.is_memory_only
             if is_memory_only or count > self._chunks_within(query, 0):
-                writes_all = self._settings.is_cache_node or self._settings.disk_write == "all"
-                has_disk_space = self._chunks_within(query, self._through.free_bytes()) >= count
-                return Fit(count, []), "behind" if writes_all and has_disk_space else "memory"
+                return Fit(count, []), False
 
         unpinned_bytes = self._store.capacity_bytes - self._store.pins.extent_bytes
         if self._disk.usable and query.chunk_bytes <= unpinned_bytes:
-            fit = await self._through.prepare(query, now)
+            fit = await self._through.prepare(query, now, on_saving)
             # An engine host's memory takes what is too cold for its disks. A cache node takes only what it writes.
             if fit.chunks or not fit.is_full or self._settings.is_cache_node:
-                return fit._replace(is_full=fit.is_full and self._settings.is_cache_node), "through"
+                return fit._replace(is_full=fit.is_full and self._settings.is_cache_node), True
 
-        return fitting_chunks(self._store, query, self._held.get, now), "memory"
+        return fitting_chunks(self._store, query, self._held.get, now), False
 
     def _chunks_within(self, query: AdoptQuery, room_bytes: int) -> int:
         """How many of the first offered chunks are here already, or fit into `room_bytes`."""
@@ -189,11 +185,11 @@ class Adopter:
         fitting = room_bytes // page_aligned(query.chunk_bytes)
         return missing[fitting] if fitting < len(missing) else len(query.chunks)
 
-    def _free_memory_bytes(self) -> int:
+    def _free_memory_bytes(self, chunk_bytes: int) -> int:
         """A cache node takes only what it will write, and reports the evictions of a full disk after the write."""
-        free_bytes = self._store.extents.free_bytes
+        free_bytes = self._store.extents.usable_bytes(chunk_bytes)
         if self._settings.is_cache_node and self._disk.usable:
-            return min(free_bytes, self._through.free_bytes())
+            return min(free_bytes, self._through.free_bytes(chunk_bytes))
         return free_bytes
 
     def _is_persistent(self) -> bool:
@@ -216,16 +212,17 @@ class Adopter:
                     self.terms.apply(offer, now, is_new=offer.key in new)
         return new
 
-    def _report_room(self, answer: BoundedAdoptAnswer) -> None:
-        answer.free_memory_bytes = self._free_memory_bytes()
+    def _report_room(self, answer: BoundedAdoptAnswer, chunk_bytes: int) -> None:
+        """Add the room for further chunks of the offered size."""
+        answer.free_memory_bytes = self._free_memory_bytes(chunk_bytes)
         answer.is_persistent = self._is_persistent()
 
         disks = self._disk.usable
         if disks:
-            answer.free_bytes = self._through.free_bytes()
+            answer.free_bytes = self._through.free_bytes(chunk_bytes)
             answer.coldest_idle_s = max(coldest_idle_s(disk.index) for disk in disks)
         else:
-            answer.free_bytes = self._store.extents.free_bytes
+            answer.free_bytes = answer.free_memory_bytes
             answer.coldest_idle_s = coldest_idle_s(self._store)
 
     # --- spills ----------------------------------------------------------------------------------------------------

@@ -85,7 +85,7 @@ class DrainBuffer:
 
         saved: set[Chunk] = set()
         while True:
-            victims = next_victims(self._store, FRAGMENTATION_FACTOR * len(keys) * extent_bytes)
+            victims = next_victims(self._store, FRAGMENTATION_FACTOR * len(keys), extent_bytes)
             unsaved = [chunk for chunk in victims if chunk not in saved and not self._disk.get(chunk.key)]
             if not unsaved:
                 break

@@ -60,6 +60,22 @@ def test_drain_evicts_nothing_at_a_peer_beside_an_empty_volume(start):
 
 
 @pytest.mark.parametrize("batches_at_once", [1, drain.BATCHES_AT_ONCE])
+def test_drain_into_free_memory_reaches_the_disks_and_the_hottest_part_the_volume(start, monkeypatch, batches_at_once):
+    monkeypatch.setattr(drain, "BATCHES_AT_ONCE", batches_at_once)
+    volume = start("volume", (24,), disk_write="asked")
+    drive = start("drive", (256,), disk_write="asked", has_ephemeral_disks=True)
+    host = start("host", memory=32)
+    older = fill(host, 16, SEEDS, age_s=100)
+    hottest = fill(host, 16, SEEDS)
+
+    assert not drain_together([host], [volume, drive]).lost
+    volume.settle()
+    drive.settle()
+    assert all(map(volume.agent.disk.get, hottest))
+    assert all(volume.agent.disk.get(key) or drive.agent.disk.get(key) for key in older)
+
+
+@pytest.mark.parametrize("batches_at_once", [1, drain.BATCHES_AT_ONCE])
 def test_persistent_volume_comes_before_a_larger_ephemeral_disk(start, monkeypatch, batches_at_once):
     monkeypatch.setattr(drain, "BATCHES_AT_ONCE", batches_at_once)
     volume, drive = start("volume", (16 + 24,)), start("drive", (256,), has_ephemeral_disks=True)
@@ -103,14 +119,47 @@ def test_stale_chunks_keep_their_age_on_disk_and_give_way_to_recent_ones(start, 
     if restarts or how == "shutdown":
         cache.restart()
 
-    if how == "shutdown":  # an engine host's free memory would take the drain
-        agents.do(lambda: cache.agent.disk.bring(list(stale), is_use=False) and None)
-        agents.wait_for(lambda: all(map(cache.agent.store.get, stale)))
-
     second = Node(agents, "second", (), join=("cache",), memory=32)
     recent = fill(second, 16, SEEDS, age_s=100)
     assert drain_together([second], [cache]).lost <= stale
+    cache.settle()
     assert all(map(cache.agent.disk.get, recent))
+
+
+@pytest.mark.parametrize("disks", [(32,), (16, 16)], ids=["one disk", "two disks"])
+@pytest.mark.parametrize("disk_write", ["asked", "all"])
+@pytest.mark.parametrize("age_s", [10, 1000], ids=["recent", "stale"])
+def test_drain_into_free_memory_takes_the_place_of_colder_chunks_on_a_full_disk(start, disks, disk_write, age_s):
+    peer = start("peer", disks, memory=32, disk_write=disk_write)
+    own = fill(peer, 32, SEEDS)
+    peer.restart()
+    fill(peer, 0, SEEDS, age_s=100)
+
+    host = Node(peer.agents, "host", (), join=("peer",))
+    drained = fill(host, 16, SEEDS, age_s=age_s)
+    lost = drain_together([host], [peer]).lost
+    peer.settle()
+
+    on_disk = set(filter(peer.agent.disk.get, own | drained))
+    assert (len(lost), on_disk) == ((16, (own - lost) | drained) if age_s < 100 else (0, own))
+
+
+@pytest.mark.parametrize("disks", [(), (256,)], ids=["memory", "empty disk"])
+def test_holes_that_are_too_small_for_a_chunk_are_no_room(start, disks):
+    """The holes add up to four chunks. The peer's chunks are hotter than the drained ones, so none of them may go."""
+    peer = start("peer", disks, memory=16, disk_write="asked")
+    small = space_of(SPACE.chunk_bytes // 2)
+    own = set()
+    holes = set()
+    for _ in range(8):
+        holes |= fill(peer, 1, SEEDS, small, length=1)
+        own |= fill(peer, 1, SEEDS, length=1) | fill(peer, 1, SEEDS, small, length=1)
+    peer.mesh.delete(list(holes))
+
+    host = start("host")
+    drained = fill(host, 16, SEEDS, age_s=100)
+    assert drain_together([host], [peer]).lost == (set() if disks else drained)
+    assert own <= keys_on([peer])
 
 
 def test_stale_chunks_evict_no_recent_ones_from_a_full_volume(start):
@@ -294,15 +343,26 @@ def test_saving_a_peers_memory_does_not_overflow_its_disk_while_another_has_cold
     assert peer.count(on_disk) == 8
 
 
-def test_unexpected_victims_are_reported_if_no_engine_stores_chunks(start, monkeypatch):
-    real = adoption.fitting_chunks
-    monkeypatch.setattr(adoption, "fitting_chunks", lambda *arguments: real(*arguments)._replace(victims=[]))
-    peer = start("peer", memory=8)
-    fill(peer, 8, SEEDS, age_s=1000)
-    leaving = start("leaving")
-    fill(leaving, 4, SEEDS)
+def test_evictions_for_writes_that_outlast_the_drain_are_reported(start, monkeypatch):
+    peer = start("peer", (16,), memory=16)
+    own = fill(peer, 16, SEEDS, age_s=1000)
+    peer.settle()
+    host = start("host")
+    fill(host, 4, SEEDS)
 
-    assert len(drain_together([leaving], [peer]).lost) == 4
+    may_write = asyncio.Event()
+    disk = peer.agent.disk.disks[0]
+
+    async def write_late(chunks, real=disk.write):
+        await may_write.wait()
+        return await real(chunks)
+
+    monkeypatch.setattr(disk, "write", write_late)
+    report = host.mesh.drain(timeout_s=1)
+    peer.agents.do(may_write.set)
+    peer.settle()
+
+    assert report["displaced"]["chunks"] == len(own - keys_on([peer])) == 4
 
 
 def test_chunk_that_two_peers_evict_is_reported_once_although_the_index_lags(start, monkeypatch):

@@ -77,7 +77,7 @@ def test_predicted_victims_match_actual_evictions():
     _, flood = memory.put("flood", 3, pinned=True), memory.put("flood", 10)
     memory.order.duplicates.read_by_peer(fetched[0])
     memory.order.demote(finished)
-    memory.holders, memory.store.before_eviction = 1, lambda chunk: evicted.append(chunk.key)
+    memory.holders, memory.store.before_eviction = 1, lambda chunk, _: evicted.append(chunk.key)
     coming = [chunk.key for chunk in memory.order.victims()]
     memory.put("other", 8)
     assert evicted == coming[:8] == finished + fetched[::-1] + flood[:4:-1]
@@ -120,7 +120,7 @@ def test_no_prefix_is_evicted_before_its_continuation(seed):
     memory = Memory("a=50%", "20%")
     store = memory.store
     followers_of_victims = []
-    store.before_eviction = lambda chunk: followers_of_victims.append(chunk.followers)
+    store.before_eviction = lambda chunk, _: followers_of_victims.append(chunk.followers)
 
     for number in range(500):
         parent = rng.choice([None, *store.order.chunks.values()])

@@ -48,6 +48,15 @@ def test_coldest_chains_are_spilled_with_their_prefix_when_memory_is_full():
     assert holder.offers() == [[b"system", b"a", b"aa"], [b"b", b"bb"]]
 
 
+def test_holes_that_fit_no_large_chunk_do_not_stop_the_spills():
+    holder = Holder()
+    holder.planner.admitted(2 * PAGE, now=-100.0)
+    holder.fill()
+    holder.store.delete([b"filler %d" % number for number in range(40, 60, 2)])
+
+    assert holder.offers() == [[b"filler %d" % number] for number in range(4)]
+
+
 def test_retained_finished_and_expiring_chunks_are_not_spilled():
     holder = Holder()
     holder.put(b"pinned", pinned=True)
