@@ -38,6 +38,8 @@ class Setup:
     size of its RAM cache."""
     disk_memories: int = DISK_MEMORIES
     has_cache_node: bool = False
+    has_ephemeral_disks: bool = False
+    has_slow_disks: bool = False
 
     @property
     def kinds(self):
@@ -164,11 +166,37 @@ def start_cache_node(agents, setup):
     return agent, disk
 
 
-class Host:
+class EngineHost:
+    """A running agent, and an engine that uses it."""
+
+    def __init__(self, agent, setup, tokens_max=TOKENS_MAX, **options):
+        self.name = agent.settings.name
+        self.agent = agent
+        self.store = agent.store
+
+        socket = agent.settings.socket
+        self.engine = LongEngine(
+            socket, tokens_max, tp=setup.tp, kinds=setup.kinds, tails=True, deadline_s=60, **options
+        )
+        self.engine.idle_step_s = 0.001
+        self._unsent = watch_reports(self.engine)
+
+    def is_quiet(self):
+        """Whether this host has no cache lookup, engine-to-agent report, KV transfer or disk write in flight."""
+        has_transfers = self.agent.fetcher.flights or self.store.stats().leases or self.agent.disk.offloader.unwritten
+        return self.has_quiet_engine() and not has_transfers
+
+    def has_quiet_engine(self):
+        """Whether the engine has no cache lookup or report in flight."""
+        trackers = list(self.engine.planner._requests.values())
+        lookups = [lookup for tracker in trackers for lookup in (tracker.lookup, tracker.newer) if lookup]
+        return not self._unsent and all(lookup.done.is_set() for lookup in lookups)
+
+
+class Host(EngineHost):
     def __init__(self, agents, name, setup, peers, tenants, volume=None):
         """`tenants`: maps each namespace id to the tenant whose quota it counts against. `volume`: the `WatchedDisk` of
         the remote cache node that this host offloads to, if any."""
-        self.name = name
         self.disk = volume
         quotas = tuple(f"{tenant}={share:.0%}" for tenant, share in QUOTAS.items() if setup.has_tenants)
         settings = {"memory": setup.memory_bytes, "join": peers, "quotas": quotas, "keep_share": KEEP_SHARE}
@@ -176,15 +204,12 @@ class Host:
         if setup.disk_write:
             size_bytes = setup.disk_memories * setup.memory_bytes
             self.disk = WatchedDisk(agents.directory / f"{name}-disk", size_bytes, setup.kinds[0].chunk_bytes)
-            self.agent = agents.start(name, **settings, disks=(self.disk.flag,), disk_write=setup.disk_write)
-            self.disk.watch(agents, self.agent)
+            agent = agents.start(name, **settings, disks=(self.disk.flag,), disk_write=setup.disk_write)
+            self.disk.watch(agents, agent)
         else:
-            self.agent = agents.start(name, **settings)
-        self.store = self.agent.store
+            agent = agents.start(name, **settings)
+        super().__init__(agent, setup)
 
-        socket = self.agent.settings.socket
-        self.engine = LongEngine(socket, TOKENS_MAX, tp=setup.tp, kinds=setup.kinds, tails=True, deadline_s=60)
-        self.engine.idle_step_s = 0.001
         self._gpu_tokens = setup.gpu_share * setup.memory_tokens
         self._on_gpu = OrderedDict()
 
@@ -200,7 +225,6 @@ class Host:
         self.holes = []
         self._children = defaultdict(set)
         self._watch_store(tenants, setup.kinds[0].chunk_bytes)
-        self._unsent = watch_reports(self.engine)
 
     def gpu_hit(self, conversation, tokens):
         """The length, in tokens, of a conversation's hit in the simulated GPU prefix cache. `tokens`: the length of the
@@ -214,14 +238,6 @@ class Host:
         self._on_gpu[conversation] = tokens
         while sum(self._on_gpu.values()) > self._gpu_tokens:
             self._on_gpu.popitem(last=False)
-
-    def is_quiet(self):
-        """Whether this host has no cache lookup, engine-to-agent report, KV transfer or disk write in flight."""
-        trackers = list(self.engine.planner._requests.values())
-        lookups = [lookup for tracker in trackers for lookup in (tracker.lookup, tracker.newer) if lookup]
-        if self._unsent or not all(lookup.done.is_set() for lookup in lookups):
-            return False
-        return not (self.agent.fetcher.flights or self.store.stats().leases or self.agent.disk.offloader.unwritten)
 
     def _watch_store(self, tenants, attention_bytes):
         on_admit = self.store._on_admit
@@ -253,6 +269,12 @@ class Host:
 
         self.store._on_admit = admitted
         self.store._on_evict = evicted
+
+
+def have_equal_indexes(agents):
+    """Whether these agents know of the same changes on every node."""
+    maps = [agent.node.discovery.map.summary() for agent in agents]
+    return len({frozenset((node.name, node.seq) for node in summary.nodes) for summary in maps}) == 1
 
 
 def watch_reports(engine):

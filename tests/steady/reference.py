@@ -14,13 +14,20 @@ class PlainLru:
     def __contains__(self, key):
         return key in self._sizes
 
+    def __iter__(self):
+        """The keys, the most recently used first."""
+        return reversed(self._sizes)
+
+    def resize(self, capacity_bytes):
+        self._capacity_bytes = capacity_bytes
+        while self._used_bytes > self._capacity_bytes:
+            self._used_bytes -= self._sizes.popitem(last=False)[1]
+
     def put(self, key, size_bytes):
         self.remove([key])
         self._sizes[key] = -(-size_bytes // PAGE) * PAGE
         self._used_bytes += self._sizes[key]
-
-        while self._used_bytes > self._capacity_bytes:
-            self._used_bytes -= self._sizes.popitem(last=False)[1]
+        self.resize(self._capacity_bytes)
 
     def use(self, keys):
         """Mark `keys` as recently used, the first of them most recently."""

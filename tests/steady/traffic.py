@@ -18,7 +18,7 @@ from pathlib import Path
 
 from kvmesh.keys.namespace import salted
 from kvmesh.store.label_table import label_set
-from tests.steady.hosts import Host, PromptKeys, start_cache_node
+from tests.steady.hosts import Host, PromptKeys, have_equal_indexes, start_cache_node
 from tests.support.agents import LocalAgents
 from tests.support.long_engine import CHUNK, text
 
@@ -314,10 +314,7 @@ class Traffic:
         """Wait until no host has a lookup or transfer in flight, and all nodes' cluster indexes agree."""
 
         def is_settled():
-            if not all(host.is_quiet() for host in self.hosts):
-                return False
-            maps = [node.node.discovery.map.summary() for node in self._nodes]
-            return len({frozenset((node.name, node.seq) for node in summary.nodes) for summary in maps}) == 1
+            return all(host.is_quiet() for host in self.hosts) and have_equal_indexes(self._nodes)
 
         async def settle():
             while not is_settled():  # noqa: ASYNC110 - polls state that other threads change

@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 from kvmesh.migration.receiver import adoption
+from kvmesh.protocol.queries import SpillQuery
 from kvmesh.transport.errors import ProtocolError
 from tests.mesh.tiers.support import SPACE, Node, chain
 
@@ -108,6 +109,9 @@ def slow_link(chunk_s, fails=lambda keys: False):
             return
 
         await real(fetcher, directory, owner, keys, query, deadline, **named)
+        if isinstance(query, SpillQuery):
+            return
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline), link:
                 await asyncio.sleep(chunk_s * len(keys))
