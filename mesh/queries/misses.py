@@ -26,9 +26,6 @@ from kvmesh.protocol.responses.explain import MissedChunks
 
 SPACES_FRESH_S: Final = 1.0
 """How long the table of held namespaces is cached, since each new prompt needs it."""
-FORGOTTEN_MAX: Final = 4
-"""How many later chunks to check for an eviction record if a chunk has none. The cluster index keeps only
-`DEPARTURES_MAX` such records, so the chunk's own may have been dropped."""
 
 _fields = functools.lru_cache(4096)(description_fields)
 """Each weight update compares its namespaces with those of all earlier ones that are still cached."""
@@ -94,17 +91,18 @@ class MissReasons:
         if reason is None:
             return []
 
-        first = self._first(keys, start, reason)
+        losses = self._losses(keys, start)
+        first = self._first(keys[start], reason, losses[start])
         if first is None:
             differs = {} if start else self._differing(space_id, description)
             never_stored = Reason.OTHER_NAMESPACE if differs else Reason.ABSENT
             return [Miss(never_stored, len(keys) - start, differs=differs)]
 
-        misses = [first]
+        misses = [msgspec.structs.replace(first)]
         index = start + 1
         while index < len(keys):
             held = max((run.run_chunks for run in self._map.runs(keys, index)), default=0)
-            miss = first if held else self._departed(keys, index)
+            miss = first if held else losses[index]
             if miss is None and self._named(keys[index]):
                 miss = first
             chunks = held or 1
@@ -141,29 +139,33 @@ class MissReasons:
                 candidates.append((len(differs), text))
         return mismatch_notes(space, [min(candidates)[1]]) if candidates else []
 
-    def _first(self, keys: Sequence[bytes], start: int, reason: Reason) -> Miss | None:
-        """The `Miss` for the first missing chunk, ``keys[start]``; None if this node has no record of it."""
-        departed = self._departed(keys, start)
+    def _first(self, key: bytes, reason: Reason, departed: Miss | None) -> Miss | None:
+        """The `Miss` for the first missing chunk, whose loss is `departed`; None if this node has no record of it."""
         if reason is not Reason.ABSENT:
             if departed is not None and departed.reason is reason:
                 return departed
             return Miss(reason)
 
-        holders = [run.node for run in self._map.runs([keys[start]], exclude={self._discovery.identity.name})]
+        holders = [run.node for run in self._map.runs([key], exclude={self._discovery.identity.name})]
         if not holders:
             return departed
         if any(self._discovery.reach(name) for name in holders):
             return Miss(Reason.NO_ROOM)  # a holder is reachable, but this node has too many fetches running
         return Miss(Reason.HOLDER_GONE, node=holders[0])
 
-    def _departed(self, keys: Sequence[bytes], index: int) -> Miss | None:
-        """How the last copy of ``keys[index]`` was lost. If the index has dropped that record, fall back to the record
-        of one of the next chunks, which were stored later."""
-        for key in keys[index : index + FORGOTTEN_MAX + 1]:
-            last = self._map.departure(key)
-            if last is not None:
-                return Miss(_REASONS[last.how], node=last.node, at=last.at)
-        return None
+    def _losses(self, keys: Sequence[bytes], start: int) -> list[Miss | None]:
+        """How the last copy of each chunk from `start` on was lost.
+
+        The index forgets single records, most of them within minutes in a busy cluster. But a chunk's record proves
+        that its whole prefix was stored, so a chunk without a record takes that of the next one that has one.
+        """
+        losses: list[Miss | None] = [None] * len(keys)
+        loss = None
+        for index in reversed(range(start, len(keys))):
+            if last := self._map.departure(keys[index]):
+                loss = Miss(_REASONS[last.how], node=last.node, at=last.at)
+            losses[index] = loss
+        return losses
 
     def _is_on_peer(self, base_id: bytes) -> bool:
         return bool(self._map.chunks_by_node(base_id).keys() - {self._discovery.identity.name})

@@ -5,11 +5,13 @@ from __future__ import annotations
 from random import Random
 from types import SimpleNamespace
 
+import pytest
+
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.journal.departures import DepartureLog
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.protocol.reasons import Reason
-from kvmesh.queries.misses import FORGOTTEN_MAX, MissReasons
+from kvmesh.queries.misses import MissReasons
 from tests.discovery.support import SIZE, SPACE
 
 CHAIN = [Random(number).randbytes(32) for number in range(20)]
@@ -27,9 +29,35 @@ def reasons(forgotten: range) -> list[tuple[Reason, int]]:
     return [(miss.reason, miss.chunks) for miss in MissReasons(discovery).find(CHAIN, 0, Reason.ABSENT, SPACE)]
 
 
-def test_miss_reason_stays_evicted_across_a_short_gap_in_the_eviction_records() -> None:
-    evicted = [(Reason.EVICTED, 15), (Reason.ABSENT, 5)]
-    assert reasons(range(0)) == evicted
-    assert reasons(range(FORGOTTEN_MAX)) == evicted
-    assert reasons(range(7, 7 + FORGOTTEN_MAX)) == evicted
-    assert reasons(range(7, 8 + FORGOTTEN_MAX)) == [(Reason.EVICTED, 7), (Reason.ABSENT, 13)]
+@pytest.mark.parametrize("forgotten", [range(0), range(14), range(7, 14)])
+def test_miss_reason_is_evicted_up_to_the_last_eviction_record(forgotten) -> None:
+    assert reasons(forgotten) == [(Reason.EVICTED, 15), (Reason.ABSENT, 5)]
+
+
+def test_chunks_after_the_last_eviction_record_count_as_new() -> None:
+    assert reasons(range(7, 15)) == [(Reason.EVICTED, 7), (Reason.ABSENT, 13)]
+    assert reasons(range(15)) == [(Reason.ABSENT, 20)]
+
+
+@pytest.mark.long
+def test_evicted_conversations_count_as_evicted_for_most_of_an_hour_in_the_usual_fleet() -> None:
+    """Eight hosts of Llama 70B at TP 8 each evict 57 TB a day (docs/disk.md), in chunks of 10 MiB."""
+    chunks_a_minute = 8 * 57 * 10**12 // (10 << 20) // 1440
+    rng = Random(1)
+    cluster = ClusterMap(random=rng, departures=DepartureLog(lambda: 0.0))
+    table = cluster.open("a")
+    table.synced = True
+
+    def evict_new(count):
+        keys = [rng.randbytes(32) for _ in range(count)]
+        table.admit(keys, SPACE, SIZE, TIER_BITS["ram"])
+        table.evict(keys)
+        return keys
+
+    conversations = [evict_new(390) for _ in range(20)]
+    for _ in range(50):
+        evict_new(chunks_a_minute)
+
+    finder = MissReasons(SimpleNamespace(map=cluster, identity=SimpleNamespace(name="b"), journal=None))
+    misses = [miss for keys in conversations for miss in finder.find(keys, 0, Reason.ABSENT, SPACE)]
+    assert sum(miss.chunks for miss in misses if miss.reason is Reason.EVICTED) >= 0.9 * 20 * 390
