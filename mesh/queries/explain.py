@@ -134,9 +134,15 @@ class Explainer:
 
         estimate = self._local.fetcher.estimate(keys, wanted)
         coming = [index for index in estimate.missing if index < estimate.chunks]
-        room = self._local.held.room_bytes() // page_aligned(wanted.size_bytes) - (estimate.chunks - len(coming))
+
+        # A get leases the chunks that are here. Those that are pinned or leased already need no further room.
+        held = self._local.held
+        here = (held.get(keys[index]) for index in set(range(estimate.chunks)).difference(coming))
+        newly_leased = sum(chunk is None or not (chunk.pinned or chunk.leases) for chunk in here)
+
+        room = max(0, held.room_bytes() // page_aligned(wanted.size_bytes) - newly_leased)
         if len(coming) > room:
-            estimate = estimate._replace(chunks=coming[max(0, room)], reason=Reason.NO_ROOM)
+            estimate = estimate._replace(chunks=coming[room], reason=Reason.NO_ROOM)
         return estimate
 
 

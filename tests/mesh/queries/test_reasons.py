@@ -157,6 +157,26 @@ def test_full_arena_gives_reason_no_room(agents: LocalAgents) -> None:
     missed(mesh, SPACE, chain, ["no_room"] * 2, "arena full", deadline_s=5)
 
 
+@pytest.mark.parametrize("how", ["pinned", "leased"])
+@pytest.mark.parametrize(("remote_chunks", "missing"), [(0, 0), (7, 0), (9, 2)])
+def test_chunks_in_use_need_no_further_room(agents: LocalAgents, how, remote_chunks, missing) -> None:
+    """They fill over half of the memory."""
+    agents.start("a")
+    b = agents.start("b", memory=16 * SPACE.chunk_bytes, join=("a",))
+    agents.wait_alive(b, "a")
+    chain = chain_of(SPACE, 9 + remote_chunks)
+    mesh = agents.mesh("b")
+    put(mesh, SPACE, chain[:9])
+    put(agents.mesh("a"), SPACE, chain)
+    agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
+
+    mesh.pin(chain[:9] if how == "pinned" else [])
+    with mesh.get(SPACE, chain[:9] if how == "leased" else chain[:1]):
+        explained = mesh.explain(SPACE, chain, deadline_s=5)["found"]
+        with mesh.get(SPACE, chain, deadline_s=5) as hit:
+            assert explained == hit.count == len(chain) - missing
+
+
 def test_corrupt_chunk_has_reason_damaged(agents: LocalAgents) -> None:
     """The chunk is corrupted in the memory of its only holder, which then removes it."""
     a, b = pair(agents, memory=16 * MIB)
