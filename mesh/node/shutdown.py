@@ -7,6 +7,7 @@ agent's event loop.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 
@@ -18,6 +19,7 @@ from kvmesh.migration.leaving import Leaving
 from kvmesh.provenance.late_labels import LateLabels
 from kvmesh.settings import AgentSettings
 from kvmesh.store.store import Store
+from kvmesh.wording import counted, size_text
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +37,8 @@ class Shutdown:
         self._disk = disk
         self._journal = journal
         self._late_labels = late
+        self._why_undrained = ""
+        """Set once a drain was due: the reason to give if none has begun."""
 
     async def leave(self, leaving: Leaving) -> None:
         """Drain the cache to peers, or wait until a disk can take it. A second signal cancels this."""
@@ -51,12 +55,17 @@ class Shutdown:
                 await self._drain(leaving, deadline)
 
             await self._disk.wait_until_open(deadline, self._memory_needs_disk)  # if no peer took the cache
+        except asyncio.CancelledError:
+            self._why_undrained = "a second signal has stopped the drain"
+            raise
         finally:
             self._left_s = max(0.0, deadline - time.monotonic())
 
     async def save_memory(self) -> None:
         """Write the chunks that are only in memory to the disks, in the time that `leave` has left."""
         is_drained = self._store.is_draining
+        if self._why_undrained and not is_drained:
+            self._log_undrained()
         if not self._disk.disks or (self._has_ephemeral_disks and is_drained):
             return
 
@@ -76,13 +85,32 @@ class Shutdown:
             return
 
         within_s = deadline - time.monotonic()
-        if within_s > 0:
-            log.info("moving the cache to its peers, for up to %.0f s (--shutdown-s)", within_s)
-            await leaving.drain_until(deadline, waits_for_disks=self._has_ephemeral_disks)
+        if within_s <= 0:
+            self._why_undrained = f"--shutdown-s {self._limit_s:g} left no time for a drain"
+            return
 
-        if self._has_ephemeral_disks and (chunks or may_have_more) and not leaving.has_drained:
-            what = "its chunks" if may_have_more else f"its {chunks} chunks"
-            log.warning("no peer took the cache: %s are lost if this host goes away", what)
+        log.info("moving the cache to its peers, for up to %.0f s (--shutdown-s)", within_s)
+        await leaving.drain_until(deadline, waits_for_disks=self._has_ephemeral_disks)
+        self._why_undrained = "no peer took the cache"
+
+    def _log_undrained(self) -> None:
+        """What a persistent disk does not take is logged with the reason of that disk."""
+        chunks = len(self._journal.holdings) or len(self._store.order.chunks)
+        if self._has_ephemeral_disks and (chunks or self._disk.opening):
+            what = "its chunks" if self._disk.opening else f"its {chunks} chunks"
+            log.warning("%s: %s are lost if this host goes away", self._why_undrained, what)
+            return
+
+        held = self._store.stats()
+        if held.chunks and not self._disk.disks:
+            log.warning(
+                "%s: this agent loses %s (%s), %d of them pinned and %d retained",
+                self._why_undrained,
+                counted(held.chunks, "chunk"),
+                size_text(held.chunk_bytes),
+                held.pinned_chunks,
+                held.kept_chunks,
+            )
 
     def _has_open_disk(self) -> bool:
         """Whether a disk takes writes, and has also read the provenance file that its chunks need for purges."""

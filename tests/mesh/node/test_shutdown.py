@@ -9,6 +9,7 @@ import pytest
 from kvmesh.disk.volume import Volume
 from kvmesh.provenance.fact_log import FactLog
 from tests.mesh.cli.fakes import Cli
+from tests.mesh.tiers.drains import fail_offers
 from tests.mesh.tiers.support import SPACE, Node, chain, held_up
 from tests.support import content
 
@@ -191,6 +192,49 @@ def test_time_limit_that_is_too_short_logs_the_loss(agents, caplog):
     finish(node, send_stop_signal(node, then_s=0))
 
     assert "4 chunks in memory are lost: writing them to disk takes longer than --shutdown-s 0" in caplog.text
+
+
+@pytest.mark.parametrize("has_ephemeral_disks", [False, True], ids=["no disk", "ephemeral disk"])
+@pytest.mark.parametrize(
+    ("case", "reason"),
+    [
+        ("alone", "no peer took the cache"),
+        ("peer stops too", "no peer took the cache"),
+        ("peer is silent", "no peer took the cache"),
+        ("no time", "--shutdown-s 0 left no time for a drain"),
+        ("second signal", "a second signal has stopped the drain"),
+    ],
+)
+def test_agent_that_stops_without_a_drain_logs_what_it_loses(agents, caplog, case, reason, has_ephemeral_disks):
+    peers = [] if case == "alone" else [Node(agents, "peer", ())]
+    settings = {"shutdown_s": SHUTDOWN_S * (case != "no time"), "has_ephemeral_disks": has_ephemeral_disks}
+    node = Node(agents, "node", (64,) * has_ephemeral_disks, join=tuple(peer.name for peer in peers), **settings)
+    node.put(IN_MEMORY)
+    node.put(ON_DISK, pin=True)
+
+    if case == "peer stops too":
+        agents.do(peers[0].agent.leaving.decline_offers)
+    elif case in ("peer is silent", "second signal"):
+        fail_offers(peers[0], lambda _: True)
+
+    leaving = send_stop_signal(node, then_s=1 if case == "second signal" else SHUTDOWN_S + 1)
+    agents.do(leaving.cancel)
+    agents.wait_for(leaving.done)
+    node.stop()
+
+    lost = "this agent loses 8 chunks (64.0 KiB), 4 of them pinned and 0 retained"
+    assert f"{reason}: {'its 8 chunks are lost if this host goes away' if has_ephemeral_disks else lost}" in caplog.text
+
+
+@pytest.mark.parametrize("case", ["empty", "drained", "persistent disk"])
+def test_agent_that_loses_nothing_logs_no_warning(agents, caplog, case):
+    Node(agents, "peer", ())
+    node = Node(agents, "node", (64,) * (case == "persistent disk"), join=("peer",))
+    if case != "empty":
+        node.put(IN_MEMORY)
+    finish(node, send_stop_signal(node, then_s=SHUTDOWN_S))
+
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
 
 def test_ephemeral_disk_that_is_still_opening_is_drained(agents):
