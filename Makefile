@@ -236,7 +236,7 @@ test-model: $(MADE)/dev $(MADE)/package ## purge, drain and restarts against a m
 	@$(BIN)/python -m pytest --long-form -v -n 2 tests/mesh/tiers/test_cluster_model.py \
 		-k random_operations $(ARGS)
 
-test-steady: $(MADE)/dev $(MADE)/package ## conversations in full caches against a plain LRU
+test-steady: $(MADE)/dev $(MADE)/package ## full caches and rollouts against a plain LRU
 	@$(BIN)/python -m pytest --long-form -q -n 2 tests/steady $(ARGS)
 
 test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA, systemd, a power cut and NUMA, under QEMU

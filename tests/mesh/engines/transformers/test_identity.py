@@ -18,7 +18,7 @@ from transformers.cache_utils import DynamicLayer
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 from transformers.models.llama import modeling_llama
 
-from kvmesh.engines.transformers.identity import _sums, fingerprint, weights_digest
+from kvmesh.engines.transformers.identity import _sums, fingerprint, settings_fingerprint, weights_digest
 from kvmesh.engines.transformers.model import Generation, MeshModel
 from tests.mesh.engines.support import CHUNK, MeshStandIn, build, make_llama, prompt
 
@@ -211,20 +211,26 @@ def test_model_converted_to_16_bits_differs_from_model_loaded_in_16_bits(tmp_pat
     assert fingerprint(converted.float()) != fingerprint(loaded.float())
 
 
-CHANGES: dict[str, Callable[[Any], Any]] = {
-    "a number of a module": lambda model: setattr(model.model.layers[0].self_attn, "scaling", 0.5),
-    "the frequencies of RoPE": lambda model: model.model.rotary_emb.inv_freq.div_(4),
-    "a layer taken out": lambda model: model.model.layers.__setitem__(0, torch.nn.Identity()),
-    "an activation": lambda model: setattr(model.model.layers[0].mlp, "act_fn", torch.nn.ReLU()),
-    "the configuration": lambda model: setattr(model.config, "rms_norm_eps", 1e-3),
+CHANGES: dict[str, Callable[[Any, int], Any]] = {
+    "a number of a module": lambda model, value: setattr(model.model.layers[0].self_attn, "scaling", 0.5 + value),
+    "the frequencies of RoPE": lambda model, value: model.model.rotary_emb.inv_freq.div_(4 + value),
+    "a layer taken out": lambda model, value: model.model.layers.__setitem__(value, torch.nn.Identity()),
+    "an activation": lambda model, value: setattr(
+        model.model.layers[0].mlp, "act_fn", (torch.nn.ReLU, torch.nn.Tanh)[value]()
+    ),
+    "the configuration": lambda model, value: setattr(model.config, "rms_norm_eps", 1e-3 * (1 + value)),
 }
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_changed_setting_changes_namespace(change: str) -> None:
-    model, changed = make_llama(), make_llama()
-    CHANGES[change](changed)
-    assert fingerprint(changed) != fingerprint(model)
+def test_each_value_of_a_setting_gives_another_namespace(change: str) -> None:
+    models = [make_llama() for _ in range(3)]
+    for value in range(2):
+        CHANGES[change](models[value], value)
+
+    assert len(set(map(fingerprint, models))) == 3
+    if change != "an activation":  # that is code, for which a revision stands
+        assert len(set(map(settings_fingerprint, models))) == 3
 
 
 @pytest.mark.parametrize(("kind", "shares"), [("gemma2", False), ("llama", True)])
