@@ -4,6 +4,7 @@ import base64
 import gzip
 import io
 import json
+import os
 import sys
 from pathlib import Path
 
@@ -180,6 +181,26 @@ def test_answer_matching_ignores_whitespace_differences():
     from kvmesh.engines.transformers.splice.check import has_fact
 
     assert has_fact("It is 38\N{NO-BREAK SPACE}euros.", " 38 euros ")
+
+
+@pytest.mark.parametrize("source", ["stdin", "named pipe"])
+@pytest.mark.parametrize("command", ["replay", "breaks"])
+def test_pipe_gives_the_result_of_a_file(tmp_path, capsys, monkeypatch, command, source):
+    items = trace()[:5] if command == "replay" else [CHAT] * 5
+    data = "".join(f"{json.dumps(item)}\n" for item in items).encode()
+
+    def result(path):
+        assert main([command, str(path), "--json", *["--model=Llama-3.1-70B"] * (command == "replay")]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    reading, writing = os.pipe()
+    os.write(writing, data)
+    os.close(writing)
+    with open(reading) as pipe:
+        monkeypatch.setattr(sys, "stdin", pipe)
+        piped = result("-" if source == "stdin" else f"/dev/fd/{reading}")
+
+    assert piped["requests"] == result(save(tmp_path, "file", data))["requests"] == 5
 
 
 @pytest.mark.parametrize("saved", SAVED)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 import kvmesh
 from kvmesh.disk.disk import Disk
@@ -30,8 +31,11 @@ from tests.support.chunks import SPACE, chain_of, put
 __all__ = ["folder"]
 
 
+@pytest.mark.parametrize("corrupt_head", [0, 1])
+@pytest.mark.parametrize("heads", [None, (1, 2)], ids=["whole", "slice"])
+@pytest.mark.parametrize("reader", ["local", "peer"])
 def test_chunk_corrupted_on_disk_is_never_returned(
-    agents: LocalAgents, folder: Path, caplog: pytest.LogCaptureFixture
+    agents: LocalAgents, folder: Path, caplog: pytest.LogCaptureFixture, reader, heads, corrupt_head
 ) -> None:
     node = Node(agents, folder)
     chains = prompts(3)
@@ -39,9 +43,19 @@ def test_chunk_corrupted_on_disk_is_never_returned(
     [disk] = node.agent.disk.disks
     offset = agents.do(lambda: disk.index.get(chains[0][6]).offset)
     with (folder / "kvmesh/data").open("r+b") as data:
-        data.seek(offset + 100)
+        data.seek(offset + 100 + corrupt_head * tensors[0][0, 0, 0].nbytes)
         data.write(b"\x5a\xa5")
-    assert read(node.mesh, chains[0], tensors) == 6
+
+    mesh = node.mesh
+    if reader == "peer":
+        peer = agents.start("peer", join=("a",))
+        agents.wait(peer, lambda: peer.node.discovery.map.has("a", chains[0][-1]))
+        mesh = agents.mesh("peer")
+
+    first, end = heads or (0, SPACE.kv_heads)
+    with mesh.get(SPACE, chains[0], part=heads and SPACE.part(heads=heads), deadline_s=5) as hit:
+        assert hit.count == 6
+        assert all(torch.equal(hit[index], tensors[index][:, :, first:end]) for index in range(6))
     assert node.stats()["disks"][0]["corrupt"] == 1
     assert "dropped a corrupt chunk" in caplog.text
 

@@ -145,6 +145,17 @@ def test_lora_load_is_broadcast_to_its_models_engines_and_routable_immediately()
     asyncio.run(scene())
 
 
+def test_lora_load_reaches_engines_that_name_no_base_model():
+    def without_models(engine):
+        engine.handler = lambda path, _: web.Response(status=404 if path == "/v1/models" else 200)
+
+    async def scene():
+        async with fleet("ab", without_models) as (ask, _):
+            assert (await ask("/v1/load_lora_adapter", {"lora_name": "sql"}))[:2] == (200, "a, b")
+
+    asyncio.run(scene())
+
+
 def storing(engine):
     kept, numbers = set(), itertools.count()
 

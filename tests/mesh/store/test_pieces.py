@@ -92,6 +92,22 @@ def test_spill_and_drain_treat_a_prefix_with_a_deferred_lru_update_as_hot():
         assert [chunk.key for chunk in order_of(memory.store)] == [*other[199::-1], *chain[::-1]]
 
 
+def test_get_of_a_later_piece_keeps_its_prefix_recent():
+    memory, (chain, other, *_) = Memory(600), chains(256 * 400)
+    memory.save(chain, 0, 208)
+    memory.store.order.settle()
+    memory.save(other, 0, 200)
+    memory.store.touch(other)
+
+    memory.now = 100.0
+    memory.store.add_owner("reader")
+    memory.store.lease_all("reader", chain[200:208], memory.now)
+    memory.store.drop_owner("reader")
+
+    assert [chunk.key for chunk in memory.store.hottest()] == [*chain[:208], *other[:200]]
+    assert memory.store.get(chain[0]).used_s == 100.0
+
+
 def test_deferred_lru_update_is_applied_after_the_maximum_delay():
     memory, chain = Memory(400), chains(256 * 400)[0]
     memory.save(chain, 0, 200)

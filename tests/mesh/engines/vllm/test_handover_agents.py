@@ -38,6 +38,20 @@ def test_failed_handover_is_recorded_as_a_miss_on_the_decode_node(pair):
     assert [miss["reason"] for miss in row["misses"]] == ["handover_failed"]
 
 
+def test_decode_engine_does_not_wait_for_a_silent_prefill_node_a_second_time(agents, monkeypatch):
+    """The cluster index shows the prompt on that node, so a load with the engine's own deadline would wait for it."""
+    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.handover.wait.HANDOVER_WAIT_S", 0.05)
+    with contextlib.closing(Pair(agents, deadline_s=600)) as pair:
+        pair.answer(pair.a, text(50))
+        agents.do(lambda: agents.network.stall("a"))
+
+        request = pair.b.ask(text(50), 1, kv_transfer_params=Handover(1, node="a", wait_s=0.05).params())
+        pair.b.run()
+        agents.do(lambda: agents.network.resume("a"))
+
+        assert request.loaded_tokens == 0
+
+
 @pytest.mark.long
 def test_handover_works_for_prompts_cached_only_on_prefill_nodes_disk(agents, tmp_path):
     (tmp_path / "disk").mkdir()
