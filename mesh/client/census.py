@@ -87,7 +87,7 @@ class Census:
             self._known[name] = msgspec.structs.replace(agent, is_gone=True)
 
         if names and not dry_run:
-            gone = [self._known[name] for name in names]
+            gone = [self._known[name].without_new_name() for name in names]
             for name in self._asked:
                 self._ask(self._query(name, gone))
 

@@ -29,7 +29,7 @@ from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.provenance.fact_log import FactLog
 from kvmesh.provenance.known_agents import KnownAgents
-from kvmesh.provenance.late_labels import Labelled, Laggard, LateLabels
+from kvmesh.provenance.late_labels import ANYBODY, Labelled, Laggard, LateLabels
 from kvmesh.store.label_table import UNKNOWN, LabelTable, label_set
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.turns import in_turns
@@ -105,7 +105,7 @@ class Provenance:
         self.bases: Counter[bytes] = Counter()
         """By the id of an unsalted namespace: how many entries of `origins` have it as their `base`."""
         self.served: dict[Served, None] = {}
-        self.known_agents = KnownAgents(self._log)
+        self.known_agents = KnownAgents(self._agent_changed)
         self.logs: dict[FactLog, bool] = {}
         """The open provenance files, each with whether it is on a cache disk."""
         self.opening: set[str] = set()
@@ -245,7 +245,7 @@ class Provenance:
             case DiskUser():
                 self._earlier_users[fact] += 1
                 if fact.name != self._user.name and self._earlier_users[fact] == fact.disks:  # node was renamed
-                    self.known_agents.add_former_name(fact.name, fact.epoch)
+                    self.known_agents.add_former_name(fact.name, fact.epoch, self._user.name)
             case Origin():
                 self.add_origin(fact)
             case Laggard():
@@ -259,6 +259,15 @@ class Provenance:
                     self.add_late(fact.keys, fact.label, fact.round)
                 if fact.label and labels_are_names:
                     self.name(fact.keys, fact.label)
+
+    def _agent_changed(self, agent: KnownAgent) -> None:
+        self._log(agent)
+
+        # An agent that has taken over the disks of an unknown one lacks what that one has lacked.
+        anybody = self.late.laggards.get(ANYBODY)
+        if anybody is not None and agent.renamed_to in anybody.known and agent.name not in anybody.known:
+            others = tuple(name for name in anybody.known if name != agent.renamed_to)
+            self._learn(msgspec.structs.replace(anybody, known=others), labels_are_names=False)
 
     def _log(self, fact: Fact) -> None:
         self._appended += _weight(fact)

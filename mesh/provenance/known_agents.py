@@ -55,8 +55,16 @@ class KnownAgents:
             del self.by_name[agent.name]
             self._trimmed_epoch = max(self._trimmed_epoch, agent.epoch)
 
-    def add_former_name(self, name: str, epoch: int) -> None:
+    def current_name(self, name: str) -> str:
+        """The name of the agent that has the disks of `name`, after all known renames."""
+        former_names = set()
+        while name not in former_names and (agent := self.by_name.get(name)) and agent.renamed_to:
+            former_names.add(name)
+            name = agent.renamed_to
+        return name
+
+    def add_former_name(self, name: str, epoch: int, own_name: str) -> None:
         """Record that this node was renamed, so the agent `name` is gone."""
-        former = KnownAgent(name, epoch, has_disks=False, is_gone=True)
+        former = KnownAgent(name, epoch, has_disks=False, is_gone=True, renamed_to=own_name)
         self.add(former)
         self.unannounced.add(former)

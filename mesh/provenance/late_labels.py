@@ -27,7 +27,7 @@ KEPT_SHARE: Final = 7 / 8
 KEYS_AT_ONCE: Final = 8192
 LABELS_AT_ONCE: Final = 64
 ANYBODY: Final = ""
-"""The laggard that stands for all agents while this one does not know which there are."""
+"""The laggard that stands for the unknown agents while this one does not see the whole cluster."""
 
 
 class Labelled(msgspec.Struct, tag="label", omit_defaults=True):
@@ -39,13 +39,15 @@ class Labelled(msgspec.Struct, tag="label", omit_defaults=True):
     """The round in which all but the laggards have confirmed it; 0 if it has yet to be sent."""
 
 
-class Laggard(msgspec.Struct, tag="laggard", frozen=True):
+class Laggard(msgspec.Struct, tag="laggard", frozen=True, omit_defaults=True):
     """An agent that lacks the late labels from the round `since` on."""
 
     name: str
     since: int
     has_lost: bool = False
     has_disks: bool = False
+    known: tuple[str, ...] = ()
+    """For `ANYBODY`: the agents that it does not stand for. Each has confirmed, or is a laggard itself."""
 
 
 class LateLabels:
@@ -86,12 +88,13 @@ class LateLabels:
 
     def add_laggard(self, laggard: Laggard) -> None:
         """Record that an agent lacks some rounds, beside those that it is known to lack."""
-        known = self.laggards.get(laggard.name, laggard)
+        earlier = self.laggards.get(laggard.name, laggard)
         self.laggards[laggard.name] = Laggard(
             laggard.name,
-            since=min(known.since, laggard.since),
-            has_lost=known.has_lost or laggard.has_lost,
-            has_disks=known.has_disks or laggard.has_disks,
+            since=min(earlier.since, laggard.since),
+            has_lost=earlier.has_lost or laggard.has_lost,
+            has_disks=earlier.has_disks or laggard.has_disks,
+            known=tuple(sorted(set(earlier.known).intersection(laggard.known))),
         )
 
     def forget(self, label: str | None) -> None:

@@ -14,8 +14,6 @@ import logging
 import time
 from typing import Final
 
-import msgspec
-
 from kvmesh import limits_reached
 from kvmesh.discovery import Discovery, Member
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
@@ -111,7 +109,7 @@ class LabelDelivery:
             for name in agents.keys() - done:
                 late.add_laggard(Laggard(name, min(rounds), has_disks=agents[name].has_disks))
             if not is_complete:
-                late.add_laggard(Laggard(ANYBODY, min(rounds)))
+                self._note_unknown_agents(agents, min(rounds))
         late.sent(rounds)
 
         ended = await late.prune()
@@ -120,6 +118,17 @@ class LabelDelivery:
             limits_reached.reached("late_labels", late_labels.LABELLED_MAX, log)
         if ended or lost or unsent:
             self._facts.rewrite_later()
+
+    def _note_unknown_agents(self, agents: dict[str, KnownAgent], first_round: int) -> None:
+        """Record that unknown agents lack the rounds from this one on. Those that are known by now can catch up."""
+        late = self._late
+        anybody = late.laggards.get(ANYBODY) or Laggard(ANYBODY, first_round, known=tuple(agents))
+        if anybody.has_lost:
+            return
+
+        for name in agents.keys() - anybody.known:
+            late.add_laggard(Laggard(name, anybody.since, has_disks=agents[name].has_disks))
+        late.laggards[ANYBODY] = Laggard(ANYBODY, min(anybody.since, first_round), known=tuple(agents))
 
     def _follow_roster(self, agents: dict[str, KnownAgent]) -> None:
         """Replace each laggard that is no agent any more by those that may have its chunks.
@@ -131,19 +140,30 @@ class LabelDelivery:
         for name in before & self._has_left_roster:
             laggard = late.laggards.pop(name)
             for holder in self._holders(laggard, agents):
-                late.add_laggard(msgspec.structs.replace(laggard, name=holder, has_disks=agents[holder].has_disks))
+                has_disks = holder not in agents or agents[holder].has_disks
+                late.add_laggard(Laggard(holder, laggard.since, laggard.has_lost, has_disks))
+
+            if name == ANYBODY:  # any agent may have fetched a copy from an unknown one that is gone
+                for agent in agents.values():
+                    late.add_laggard(Laggard(agent.name, laggard.since, has_disks=agent.has_disks))
             self._facts.rewrite_later()
 
     def _holders(self, laggard: Laggard, agents: dict[str, KnownAgent]) -> list[str]:
         """The agents that may have a laggard's chunks."""
+        known_agents = self._facts.known_agents
         if laggard.name in agents:
             return [laggard.name]
         if laggard.name == ANYBODY:
-            return list(agents)
+            return sorted(agents.keys() - map(known_agents.current_name, laggard.known))
 
-        former = self._facts.known_agents.by_name.get(laggard.name)
-        if laggard.has_disks and former is not None and not former.has_disks:  # see `KnownAgents.add_former_name`
-            return [name for name, agent in agents.items() if agent.has_disks and agent.epoch > former.epoch]
+        name = known_agents.current_name(laggard.name)
+        last = known_agents.by_name.get(name)
+        if name in agents or (last is None and name != laggard.name):
+            return [name]
+
+        # A release up to 0.6.0 reports only that the former name is gone, without its disks.
+        if laggard.has_disks and last is not None and not last.has_disks:
+            return [agent.name for agent in agents.values() if agent.has_disks and agent.epoch > last.epoch]
         return []
 
     async def _update(self, member: Member, unsent: list[Labelled]) -> bool:

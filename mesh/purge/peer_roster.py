@@ -17,6 +17,7 @@ from kvmesh.protocol.queries import (
     RosterQuery,
     ask_peer,
 )
+from kvmesh.protocol.queries.features import RENAMES_LEVEL, level_of
 
 
 class _MemberRow(msgspec.Struct):
@@ -37,6 +38,9 @@ class _MemberList(msgspec.Struct):
 
 async def ask_roster(call: Call, member: Member, gone: list[KnownAgent], timeout_s: float) -> FullRosterAnswer | None:
     """Tell `member` which agents are `gone`, and return its roster. None if it does not respond."""
+    if level_of(member.meta) < RENAMES_LEVEL:
+        gone = [agent.without_new_name() for agent in gone]
+
     query: RosterQuery
     if member.has_feature(ROSTER_FEATURE):
         query = FullRosterQuery(member.name, gone)

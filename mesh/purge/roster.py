@@ -232,7 +232,7 @@ class Roster:
         for agent in answer.agents:
             self._add(agent)
             saved = self._known.by_name.get(agent.name)
-            if saved and saved.is_gone and saved.supersedes(agent):
+            if saved and saved.is_gone and saved.without_new_name().supersedes(agent):
                 self._known.unannounced.add(saved)  # the peer missed it: it was away, or we stopped before announcing
 
         for host in answer.ephemeral:

@@ -1,5 +1,6 @@
 """Late labels end once every agent has them, and a purge still finds each copy."""
 
+import shutil
 import time
 
 import pytest
@@ -7,7 +8,9 @@ import pytest
 from kvmesh import limits_reached
 from kvmesh.client.purge import LOST_LABELS
 from kvmesh.provenance import late_labels
+from kvmesh.provenance.known_agents import KnownAgents
 from kvmesh.purge.label_delivery import ROUND_S
+from kvmesh.purge.roster import Roster
 from tests.days.chunks import DAY_S, add_hosts, count_held, new_keys, problems, purge, put
 from tests.days.engines import Vllm
 
@@ -159,6 +162,96 @@ def test_full_table_fails_purges_only_while_the_agent_that_missed_a_label_may_ha
 
     wait_for_rounds()
     assert late_count(fleet, "a") == 0
+
+
+def overflow(fleet, name, keys):
+    """Label `keys`, and then so many others that the table drops them."""
+    label(fleet, name, keys, "x")
+    for _ in range(3):
+        time.sleep(2 * ROUND_S)
+        label(fleet, name, new_keys(50), "x")
+    wait_for_rounds()
+    assert limits_reached.counts["late_labels"]
+
+
+def move_disk(fleet, name, new_name):
+    shutil.rmtree(fleet.directory / f"{new_name}.disk", ignore_errors=True)
+    (fleet.directory / f"{name}.disk").rename(fleet.directory / f"{new_name}.disk")
+    add_hosts(fleet, new_name)
+
+
+def purge_with_unattributed(fleet):
+    wait_for_rounds()
+    wait_for_rounds()
+    assert not purge(fleet, "sender", label="x")["complete"]
+    assert purge(fleet, "sender", label="x", unattributed=True)["complete"]
+
+
+@pytest.mark.parametrize("case", ["once", "twice while the sender is away", "by 0.6.0"])
+def test_renamed_host_that_has_missed_labels_costs_its_peers_nothing(fleet, monkeypatch, case):
+    monkeypatch.setattr(late_labels, "LABELLED_MAX", 100)
+    add_hosts(fleet, "seed", "away", "sender", "bystander")
+    keys = put(fleet, "away", new_keys(4))
+    kept = put(fleet, "bystander", new_keys(4), label="another customer")
+    fleet.pass_time(10)
+    fleet.remove("away")
+    overflow(fleet, "sender", keys)
+
+    if case == "twice while the sender is away":
+        fleet.remove("sender")
+        move_disk(fleet, "away", "between")
+        fleet.remove("between")
+        move_disk(fleet, "between", "renamed")
+        add_hosts(fleet, "sender")
+    else:
+        if case == "by 0.6.0":
+            add_former_name = KnownAgents.add_former_name
+            monkeypatch.setattr(KnownAgents, "add_former_name", lambda *call: add_former_name(*call[:-1], ""))
+        move_disk(fleet, "away", "renamed")
+
+    purge_with_unattributed(fleet)
+    assert count_held(fleet, "renamed", keys) == 0
+    assert count_held(fleet, "bystander", kept) == (0 if case == "by 0.6.0" else 4)
+
+
+@pytest.mark.parametrize("event", ["the sender restarts", "the bystander is renamed", "a known host takes over"])
+def test_overflow_beside_an_incomplete_roster_costs_only_agents_that_were_unknown(fleet, monkeypatch, event):
+    monkeypatch.setattr(late_labels, "LABELLED_MAX", 100)
+    add_hosts(fleet, "unknown")
+    keys = put(fleet, "unknown", new_keys(4))
+    fleet.pass_time(10)
+    fleet.remove("unknown")
+
+    add_hosts(fleet, "seed", "sender")
+    bystander = "renamed" if event == "the bystander is renamed" else "bystander"
+    holder = "seed" if event == "a known host takes over" else "unknown"
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Roster, "is_complete", False)  # as beside a router whose mesh port is blocked
+        label(fleet, "sender", new_keys(1), "x")
+        time.sleep(2 * ROUND_S)
+
+        add_hosts(fleet, "bystander")
+        kept = put(fleet, "bystander", new_keys(4), label="another customer")
+        overflow(fleet, "sender", keys)
+
+        if event == "the sender restarts":
+            fleet.remove("sender")
+            add_hosts(fleet, "sender")
+        elif event == "the bystander is renamed":
+            fleet.remove("bystander")
+            move_disk(fleet, "bystander", bystander)
+
+        if holder == "seed":
+            fleet.remove("seed")
+            move_disk(fleet, "unknown", holder)
+        else:
+            add_hosts(fleet, holder)
+        label(fleet, "sender", new_keys(1), "x")
+        wait_for_rounds()
+
+    purge_with_unattributed(fleet)
+    assert (count_held(fleet, holder, keys), count_held(fleet, bystander, kept)) == (0, 4)
 
 
 async def _nothing(*_):

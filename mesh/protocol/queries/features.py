@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-PROTOCOL_LEVEL: Final = 1
+PROTOCOL_LEVEL: Final = 2
 """Rises with each release that adds a query or a field. Gossip's metadata has no room for further feature flags."""
 LEVEL_META: Final = "level"
 SALT_MARKS_LEVEL: Final = 1
@@ -14,6 +14,8 @@ LATE_LABELS_LEVEL: Final = 1
 """From this level on, an agent accepts `LateLabelsQuery`."""
 EPHEMERAL_LEVEL: Final = 1
 """From this level on, a node keeps and forwards the sightings of agents with ``--ephemeral-disks``."""
+RENAMES_LEVEL: Final = 2
+"""From this level on, a node keeps and forwards `KnownAgent.renamed_to`."""
 PURGE_FEATURE: Final = "purge"
 """The metadata key by which a node advertises that it accepts `PurgeQuery`."""
 RELAY_FEATURE: Final = "relay"

@@ -90,7 +90,7 @@ class EphemeralHost(msgspec.Struct, frozen=True, array_like=True):
     age_s: float
 
 
-class KnownAgent(msgspec.Struct, frozen=True, tag="agent"):
+class KnownAgent(msgspec.Struct, frozen=True, tag="agent", omit_defaults=True):
     """One incarnation (name and epoch) of an agent, which may no longer be running."""
 
     name: Annotated[str, msgspec.Meta(max_length=256)]
@@ -98,6 +98,8 @@ class KnownAgent(msgspec.Struct, frozen=True, tag="agent"):
     has_disks: bool
     is_gone: bool = False
     """The agent is gone for good: it cannot rejoin with chunks from this incarnation."""
+    renamed_to: Annotated[str, msgspec.Meta(max_length=256)] = ""
+    """It is gone because the agent of this name has opened all its disks. Releases up to 0.6.0 do not tell."""
 
     @classmethod
     def of_member(cls, name: str, epoch: int, state: str, meta: Mapping[str, str]) -> KnownAgent:
@@ -107,7 +109,15 @@ class KnownAgent(msgspec.Struct, frozen=True, tag="agent"):
 
     def supersedes(self, other: KnownAgent | None) -> bool:
         """Whether this record is newer than `other`, which has the same name."""
-        return other is None or (self.epoch, self.is_gone) > (other.epoch, other.is_gone)
+        return other is None or _order(self) > _order(other)
+
+    def without_new_name(self) -> KnownAgent:
+        """The record as a node below `RENAMES_LEVEL` has it."""
+        return msgspec.structs.replace(self, renamed_to="")
+
+
+def _order(agent: KnownAgent) -> tuple[int, bool, bool]:
+    return agent.epoch, agent.is_gone, bool(agent.renamed_to)
 
 
 class RosterQuery(Query, frozen=True, tag="roster"):

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from kvmesh.protocol.queries import KnownAgent, RosterAnswer, decode
+from kvmesh.protocol.queries.features import LEVEL_META, RENAMES_LEVEL
 from kvmesh.purge.roster import Roster
 from kvmesh.transport.errors import UnreachableError
 from tests.support.virtual_time import run_in_virtual_time
@@ -21,6 +22,7 @@ class Peers:
     def __init__(self, own, known):
         self.all, self.known = {own.name: own}, known
         self.broken, self.calls, self.notified = {}, Counter(), set()
+        self.requests = []
 
     def join(self, name, epoch=1):
         self.all[name] = replace(self.members()[0], name=name, address=name, epoch=epoch)
@@ -30,6 +32,7 @@ class Peers:
 
     async def call(self, address, request, timeout_s):
         self.calls[address] += 1
+        self.requests.append(request)
         if address not in self.broken:
             if FORMER in decode(request[1:]).gone:
                 self.notified.add(address)
@@ -95,3 +98,15 @@ def test_failing_peers_do_not_delay_the_roster_exchange_with_a_newly_started_pee
 
     peers.run(scenario)
     assert (peers.notified, "away" in peers.known.by_name) == ({name}, True)
+
+
+@pytest.mark.parametrize("level", [RENAMES_LEVEL - 1, RENAMES_LEVEL])
+def test_new_name_goes_only_to_peers_of_its_level(peers, level):
+    peers.join("b")
+    peers.all["b"] = replace(peers.all["b"], meta={**peers.all["b"].meta, LEVEL_META: str(level)})
+    peers.known.unannounced.add(KnownAgent("former", 1, has_disks=False, is_gone=True, renamed_to="own"))
+
+    peers.run(lambda: asyncio.sleep(3))
+
+    assert not peers.known.unannounced
+    assert any(b"renamed_to" in request for request in peers.requests) == (level == RENAMES_LEVEL)
