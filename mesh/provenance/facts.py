@@ -4,7 +4,7 @@ A chunk's own labels are in `kvmesh.store.label_table`. This module records:
 
 - The tenant and salt of each namespace, as hashes (tags) only, and the model names that requests use.
 - The labels that other nodes' copies of a chunk may lack (`late_labels`).
-- The agents that may come back with chunks on their disks (`known_agents`).
+- The agents that may come back with chunks on their disks (`known_agents`, `ephemeral_hosts`).
 
 All this is saved beside each disk's chunks, with the display names. Facts that are not about this node's own chunks are
 also saved in the state folder. Display names change with each labelled request and no purge needs them, so they are
@@ -27,6 +27,7 @@ import msgspec
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.display_names import DisplayNames
+from kvmesh.provenance.ephemeral_hosts import EphemeralFact
 from kvmesh.provenance.fact_log import FactLog
 from kvmesh.provenance.known_agents import KnownAgents
 from kvmesh.provenance.late_labels import ANYBODY, Labelled, Laggard, LateLabels
@@ -89,7 +90,7 @@ class Served(msgspec.Struct, tag="served", frozen=True):
     revision: str
 
 
-Fact = Labelled | Laggard | Named | Origin | Served | KnownAgent | DiskUser
+Fact = Labelled | Laggard | Named | Origin | Served | KnownAgent | EphemeralFact | DiskUser
 _decoder: msgspec.json.Decoder[Fact] = msgspec.json.Decoder(Fact)
 
 
@@ -105,7 +106,7 @@ class Provenance:
         self.bases: Counter[bytes] = Counter()
         """By the id of an unsalted namespace: how many entries of `origins` have it as their `base`."""
         self.served: dict[Served, None] = {}
-        self.known_agents = KnownAgents(self._agent_changed)
+        self.known_agents = KnownAgents(self._roster_changed)
         self.logs: dict[FactLog, bool] = {}
         """The open provenance files, each with whether it is on a cache disk."""
         self.opening: set[str] = set()
@@ -242,6 +243,8 @@ class Provenance:
                 self.serves(fact)
             case KnownAgent():
                 self.known_agents.add(fact)
+            case EphemeralFact():
+                self.known_agents.ephemeral.restore(fact.sighting)
             case DiskUser():
                 self._earlier_users[fact] += 1
                 if fact.name != self._user.name and self._earlier_users[fact] == fact.disks:  # node was renamed
@@ -260,10 +263,13 @@ class Provenance:
                 if fact.label and labels_are_names:
                     self.name(fact.keys, fact.label)
 
-    def _agent_changed(self, agent: KnownAgent) -> None:
-        self._log(agent)
+    def _roster_changed(self, fact: KnownAgent | EphemeralFact) -> None:
+        self._log(fact)
+        if isinstance(fact, KnownAgent):
+            self._note_takeover(fact)
 
-        # An agent that has taken over the disks of an unknown one lacks what that one has lacked.
+    def _note_takeover(self, agent: KnownAgent) -> None:
+        """An agent that has opened the disks of an unknown one lacks the labels that unknown agents lack."""
         anybody = self.late.laggards.get(ANYBODY)
         if anybody is not None and agent.renamed_to in anybody.known and agent.name not in anybody.known:
             others = tuple(name for name in anybody.known if name != agent.renamed_to)
@@ -283,7 +289,7 @@ class Provenance:
 
     def _size(self) -> int:
         """The records and keys that a compaction writes."""
-        agents = len(self.known_agents.by_name) + len(self.late.laggards)
+        agents = len(self.known_agents.by_name) + len(self.known_agents.ephemeral.saved) + len(self.late.laggards)
         return len(self.origins) + len(self.served) + len(self.shown) + len(self.late) + agents
 
     def _rewrite(self) -> None:
@@ -299,6 +305,8 @@ class Provenance:
         if is_disk:
             facts += [self._user, *self.served, *self.origins.values()]
         facts += self.known_agents.by_name.values()
+        if is_disk:
+            facts += map(EphemeralFact, self.known_agents.ephemeral.saved.values())
         facts += self.late.laggards.values()
         facts += (Named(label, keys) for label, keys in self.shown.by_label().items())
         return itertools.chain(facts, self.late.facts())

@@ -11,6 +11,7 @@ from typing import Final
 
 from kvmesh import limits_reached
 from kvmesh.protocol.queries import KnownAgent
+from kvmesh.provenance.ephemeral_hosts import EphemeralFact, EphemeralHosts
 
 AGENTS_MAX: Final = 4096
 """The most agents to remember as gone for good. The others are never dropped: they may have chunks."""
@@ -21,11 +22,12 @@ log = logging.getLogger(__name__)
 class KnownAgents:
     """The newest record of each agent. `on_change` is called with each new record, to persist it."""
 
-    def __init__(self, on_change: Callable[[KnownAgent], None] = lambda _: None) -> None:
+    def __init__(self, on_change: Callable[[KnownAgent | EphemeralFact], None] = lambda _: None) -> None:
         self.by_name: dict[str, KnownAgent] = {}
         self.not_gone: dict[str, KnownAgent] = {}
         self.unannounced: set[KnownAgent] = set()
         """This node's former names, which peers may not yet know to be gone. `Roster` announces them."""
+        self.ephemeral = EphemeralHosts(self.by_name, on_change)
         self._on_change = on_change
         self._trimmed_epoch = 0
 

@@ -24,8 +24,8 @@ from kvmesh.discovery import Discovery, Member
 from kvmesh.discovery.gossip.meta import ROLES
 from kvmesh.protocol.queries import Call, FullRosterAnswer, FullRosterQuery, KnownAgent, RosterAnswer, RosterQuery
 from kvmesh.protocol.queries.features import EPHEMERAL_META
+from kvmesh.provenance.ephemeral_hosts import EphemeralSighting, rounded_up
 from kvmesh.provenance.known_agents import KnownAgents
-from kvmesh.purge.ephemeral_hosts import EphemeralHosts, EphemeralSighting
 from kvmesh.purge.peer_roster import ask_roster
 from kvmesh.purge.sightings import AwaitedAgents, Sighting, Sightings
 
@@ -37,8 +37,6 @@ ASKED_PEERS: Final = 3
 """How many peers' rosters to merge at a time."""
 MERGE_INTERVAL_S: Final = 600.0
 """How often a peer's roster is merged again, for what that peer has learned from nodes that this one never met."""
-SAVED_STEP_S: Final = 3600.0
-"""The sighting of a live agent is saved rounded up to this step, so that a steady cluster rarely writes the file."""
 QUICK_TRIES: Final = 10
 SLOW_RETRY_S: Final = 30.0
 """After `QUICK_TRIES` failures in a row, a peer is logged, and retried at this interval while it is alive."""
@@ -74,7 +72,7 @@ class Roster:
         self._call = call
         self._known = known
         self._sightings = Sightings()
-        self._ephemeral = EphemeralHosts(known.by_name)
+        self._ephemeral = known.ephemeral
         self._awaited = AwaitedAgents((), time.time())
         self._live: dict[tuple[str, int], _Peer] = {}
         """The live peers, by name and epoch."""
@@ -87,28 +85,28 @@ class Roster:
         for sighting in saved.sightings:
             self._sightings.add(sighting.agent, sighting.seen_at)
         for host in saved.ephemeral:
-            self._ephemeral.add(host)
+            self._ephemeral.restore(host)
 
     def to_save(self, *, has_left: bool) -> SavedRoster:
-        """What to keep for the next start. `has_left`: this node has left the cluster in order."""
+        """What to keep for the next start. An agent's disks get the sightings of ephemeral hosts too.
+
+        `has_left`: this node has left the cluster in order.
+        """
         now = time.time()
         members = self._discovery.members()
         self._note_members(members)
         alive = {peer.name: _record(peer) for peer in members[1:] if peer.role == "agent" and peer.state == "alive"}
 
-        rounded_now = math.ceil(now / SAVED_STEP_S) * SAVED_STEP_S
         live = {member.name for member in members if member.state in ("alive", "suspect")}
-        ephemeral = [
-            msgspec.structs.replace(host, seen_at=rounded_now) if host.name in live else host
-            for host in self._ephemeral.current()
-        ]
+        self._ephemeral.save(live, now)
+        ephemeral = list(self._ephemeral.saved.values())
 
         sightings = []
         for name, sighting in self._sightings.by_name.items():
             if name not in alive:
                 sightings.append(sighting)
             elif not has_left:  # otherwise it is only awaited: when a cluster shuts down, it leaves unseen after us
-                sightings.append(Sighting(sighting.agent, rounded_now))
+                sightings.append(Sighting(sighting.agent, rounded_up(now)))
 
         awaited = alive | {agent.name: agent for agent in self._awaited.current(now)}
         return SavedRoster(

@@ -1,13 +1,14 @@
 """``kvmesh purge --gone-ephemeral``, and a roster with thousands of departed hosts."""
 
+import shutil
 import time
 
 import pytest
 
 from kvmesh import limits_reached
 from kvmesh.protocol.queries import KnownAgent
+from kvmesh.provenance.ephemeral_hosts import EphemeralSighting
 from kvmesh.provenance.known_agents import AGENTS_MAX
-from kvmesh.purge.ephemeral_hosts import EphemeralSighting
 from kvmesh.purge.roster import SavedRoster
 from tests.days.chunks import DAY_S, HOUR_S, add_hosts, count_held, new_keys, problems, purge, put
 from tests.mesh.cli.fakes import Cli
@@ -69,6 +70,43 @@ def test_host_that_returns_with_persistent_disks_or_after_the_flag_counts_again(
     add_hosts(fleet, "back", has_ephemeral_disks=True)
     fleet.leave("back")
     assert problems(purge(fleet, "cache", all=True, gone_ephemeral=True)).keys() == {"changed", "back"}
+
+
+def replace_pod(fleet, name, *, is_crash):
+    """Start an agent again with only its disk."""
+    disk = fleet.directory / f"{name}.disk"
+    crashed = shutil.copytree(disk, fleet.directory / "crashed")
+    fleet.remove(name)
+
+    shutil.rmtree(fleet.directory / f"{name}.state")
+    shutil.rmtree(disk if is_crash else crashed)
+    if is_crash:
+        crashed.rename(disk)
+    add_hosts(fleet, name)
+
+
+@pytest.mark.parametrize("is_crash", [False, True])
+def test_flag_keeps_its_times_while_the_last_pod_is_replaced_again_and_again(fleet, is_crash):
+    add_hosts(fleet, "cache")
+    add_hosts(fleet, "left", "vanished", has_ephemeral_disks=True)
+    fleet.pass_time(2 * DAY_S)
+    fleet.leave("left")
+    time.sleep(10)
+
+    def departed():
+        return purge(fleet, "cache", all=True, gone_ephemeral=True, dry_run=True)["departed"]
+
+    fleet.run(fleet.lan.stop("vanished"))
+    fleet.remove("vanished")
+    replace_pod(fleet, "cache", is_crash=is_crash)
+    assert departed() == []
+
+    for expected in (["left"], ["left"], ["left", "vanished"]):
+        fleet.pass_time(9 * HOUR_S)
+        replace_pod(fleet, "cache", is_crash=is_crash)
+        assert departed() == expected
+
+    assert purge(fleet, "cache", all=True, gone_ephemeral=True)["complete"]
 
 
 @pytest.mark.parametrize("count", [2880, 2 * AGENTS_MAX])
