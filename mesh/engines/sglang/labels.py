@@ -8,7 +8,8 @@ The table has two generations, each as large as SGLang's cache, which evicts by 
 without a label. So a page that it lacks, after labels were forgotten, is of unknown owner, and ordinary traffic has no
 such page. It stays empty until a request has a label.
 
-`add` is for the scheduler's thread, and only queues. The other threads name the pages, under a lock.
+`add` and `note_unseen_requests` are for the scheduler's thread, and never wait. The other threads name the pages, under
+a lock.
 """
 
 from __future__ import annotations
@@ -99,6 +100,10 @@ class PageLabels:
         self._gpu_pages = gpu_pages
         self._started.append(request)
 
+    def note_unseen_requests(self) -> None:
+        """Some requests are not followed, so every page that the table lacks is of unknown owner."""
+        self._has_forgotten = self._has_labels = True
+
     def indexes_by_label(self, names: Sequence[str]) -> dict[str, list[int]]:
         """For each label of any of these pages, the indexes of those that have it."""
         indexes: dict[str, list[int]] = {}
@@ -120,7 +125,8 @@ class PageLabels:
     def _catch_up(self) -> None:
         while self._started:
             self._running.append(self._started.popleft())
-            self._has_labels |= bool(self._running[-1].label)
+            if self._running[-1].label:
+                self._has_labels = True
 
         # The flags are read first, so that a request that finishes meanwhile loses no page.
         unfinished = [request for request in self._running if not request.is_finished]
@@ -134,7 +140,8 @@ class PageLabels:
         try:
             pages = request.name_new_pages()
         except NamespaceError:  # a token id is out of range, which must not fail other requests' saves
-            self._has_forgotten |= bool(request.label)
+            if request.label:
+                self._has_forgotten = True
             return
 
         cached_count = max(request.cached_pages - first, 0)
@@ -190,7 +197,8 @@ class PageLabels:
 
         for request in self._running:
             self._older.update((page, forgotten.pop(page)) for page in request.pages if page in forgotten)
-        self._has_forgotten |= any(labels.bits for labels in forgotten.values())
+        if any(labels.bits for labels in forgotten.values()):
+            self._has_forgotten = True
 
 
 def _id_of(name: str) -> int:

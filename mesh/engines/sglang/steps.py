@@ -69,7 +69,7 @@ class StepWatcher:
         self._known: weakref.WeakKeyDictionary[Any, _OpenRequest] = weakref.WeakKeyDictionary()
         self._open: list[_OpenRequest] = []
         self._prefilled = (0, 0)
-        self._was_prefill = self._is_idle = False
+        self._was_prefill = self._is_idle = self._has_seen_scheduler = False
         self._report_at = 0.0
         self._waiting_since: dict[str, float] = {}
 
@@ -89,6 +89,7 @@ class StepWatcher:
 
         self._reporter.starts_until = min(self._reporter.starts_until, time.monotonic() + NOTICED_S)
         try:
+            self._note_earlier_requests(scheduler)
             prompt = self._track(scheduler, request).prompt
             request.routing_key, tag = split_tag(request.routing_key)
             if tag is None and request.rid.startswith(RESPONSE_ID_PREFIX):
@@ -104,6 +105,7 @@ class StepWatcher:
             return
 
         try:
+            self._note_earlier_requests(scheduler)
             is_prefill = batch is not None and batch.forward_mode.is_extend_without_speculative()
             if is_prefill:
                 for request in batch.reqs:
@@ -136,11 +138,18 @@ class StepWatcher:
         self.is_active = False
         self._reporter.starts_until = 0.0
         self._reporter.send(EngineLoad())
+        self._labels.note_unseen_requests()
         self._notices.warn(
             f"kvmesh cannot follow this engine's scheduler ({error!r:.120}), so routers do not know its load, and its "
             "pages get no labels, hints or salt marks",
             "upgrade kvmesh, or use an older SGLang",
         )
+
+    def _note_earlier_requests(self, scheduler: Any) -> None:
+        """A backend that is attached to a running engine saves pages of requests that it has not seen."""
+        if not self._has_seen_scheduler and scheduler.total_prefill_uncached_tokens:
+            self._labels.note_unseen_requests()
+        self._has_seen_scheduler = True
 
     def _track(self, scheduler: Any, request: Any) -> _OpenRequest:
         tokens = request.origin_input_ids[:]

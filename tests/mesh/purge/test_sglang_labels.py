@@ -184,6 +184,28 @@ def test_page_whose_labels_are_forgotten_fails_the_purge(host, monkeypatch):
     assert host.pages(request) == 0
 
 
+def test_page_from_before_the_backend_was_attached_fails_the_purge_and_later_ones_do_not(host):
+    earlier = Request(range(PAGE + 1), hint={"label": "customer"})
+    host.engine.total_prefill_uncached_tokens = PAGE + 1
+    later = host.compute()
+
+    host.engine.save(later)
+    assert host.purge("customer") == (True, 0)
+
+    host.engine.save(earlier)
+    assert host.purge("customer") == (False, 0)
+
+
+def test_page_of_a_scheduler_that_cannot_be_followed_fails_the_purge(host):
+    request = Request(range(PAGE + 1), hint={"label": "customer"})
+    del request.routing_key  # as another release may
+
+    host.engine.hooks.queue(host.engine, request)
+    host.engine.save(request)
+
+    assert host.purge("customer") == (False, 0)
+
+
 def test_request_whose_pages_cannot_be_named_does_not_stop_other_saves(host):
     host.keep_busy()
     host.start_request("other").output_ids.extend([-1] * PAGE)
