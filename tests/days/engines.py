@@ -124,8 +124,9 @@ class Vllm(Engine):
 
         used = cache_config_of(spec, num_blocks=blocks, prefix_cache_retention_interval=0)
         self.workers = [connector.MeshConnector(config(rank), roles.WORKER, used) for rank in range(tp)]
-        for worker in self.workers:
-            worker.register_kv_caches({"0": torch.zeros(blocks, 1, BLOCK, 4)})
+        self.kv_caches = [torch.zeros(blocks, 1, BLOCK, 4) for _ in self.workers]
+        for worker, kv_cache in zip(self.workers, self.kv_caches, strict=True):
+            worker.register_kv_caches({"0": kv_cache})
         self._step()
 
     def is_sleeping(self):
@@ -168,6 +169,12 @@ class Vllm(Engine):
 
     def serve(self, body, headers=None):
         request = self.open_request(body, headers)
+        loaded_tokens = self.load(request)
+        self.prefill(request)
+        self.end_request(request)
+        return loaded_tokens
+
+    def load(self, request):
         while (offered := self.connector.get_num_new_matched_tokens(request, 0)[0]) is None:
             self._step()
 
@@ -176,10 +183,11 @@ class Vllm(Engine):
             while not self._step():
                 pass
             request.num_computed_tokens = offered
-
-        self._step(prefilled=request)
-        self.end_request(request)
         return offered
+
+    def prefill(self, request):
+        """Compute the rest of the prompt. The next step saves it."""
+        self._step(prefilled=request)
 
     def _step(self, prefilled=None, finished=frozenset()):
         """Returns whether a load has ended on all workers."""
@@ -218,14 +226,14 @@ class Sglang(Engine):
 
     model = "qwen"
 
-    def connect(self, *, refuses=False, **settings):
+    def connect(self, *, refuses=False, pool=None, **settings):
         from kvmesh.engines.sglang import MeshStorage
 
         config = sglang.storage_config(
             {"revision": "1", "model": "qwen"} | self.settings | settings, dcp_size=1 + refuses
         )
         self.storage = MeshStorage(config)
-        self.storage.register_mem_pool_host(sglang.host_pool("page_first"))
+        self.storage.register_mem_pool_host(pool or sglang.host_pool("page_first"))
         self.scheduler = sglang_scheduler.Scheduler(self.storage)
         self.scheduler.hooks.activate()
 

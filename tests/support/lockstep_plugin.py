@@ -11,7 +11,7 @@ from tests.support import lockstep
 
 def pytest_addoption(parser):
     parser.addoption("--schedule", type=int, default=0, help="seeds the order of threads in lockstep (default 0)")
-    parser.addoption("--long-form", action="store_true", help="all cases of tests/steady and the cluster's model")
+    parser.addoption("--long-form", action="store_true", help="all cases of tests/steady and of the simulations")
 
 
 def command(config, test):
