@@ -9,6 +9,7 @@ import pytest
 
 from kvmesh.protocol.queries import KnownAgent, RosterAnswer, decode
 from kvmesh.protocol.queries.features import LEVEL_META, RENAMES_LEVEL
+from kvmesh.purge.peer_roster import ask_roster
 from kvmesh.purge.roster import Roster
 from kvmesh.transport.errors import UnreachableError
 from tests.support.virtual_time import run_in_virtual_time
@@ -110,3 +111,13 @@ def test_new_name_goes_only_to_peers_of_its_level(peers, level):
 
     assert not peers.known.unannounced
     assert any(b"renamed_to" in request for request in peers.requests) == (level == RENAMES_LEVEL)
+
+
+@pytest.mark.parametrize("responder", ["old", "another node at its address"])
+def test_member_list_stands_in_for_a_roster_only_if_it_is_that_nodes_own(peers, responder):
+    old = replace(peers.members()[0], name="old", role="router", address="old", meta={})
+    peers.broken["old"] = msgspec.json.encode({"nodes": [replace(old, name=responder)]})
+
+    answer = asyncio.run(ask_roster(peers.call, old, [], 1))
+
+    assert (answer is not None) == (responder == "old")
