@@ -88,9 +88,20 @@ class LabelDelivery:
             has_changed |= bool(changed)
 
         if query.has_lost:
-            async for chunks in in_turns(held.copies(), MARKED_AT_ONCE):
-                table.add([chunk.whole or chunk.key for chunk in chunks], UNKNOWN)
+            await self._mark_unknown()
         return not (has_changed and await held.confirm(syncs=True))
+
+    async def _mark_unknown(self) -> None:
+        """Mark all chunks here as of unknown owner, and the copies that peers may have fetched since this agent's
+        return. Only a chunk that was read since its start can have such a copy."""
+        held = self._held
+        async for chunks in in_turns(held.copies(), MARKED_AT_ONCE):
+            held.retention.labels.add([chunk.whole or chunk.key for chunk in chunks], UNKNOWN)
+
+            read = [chunk.key for chunk in chunks if chunk.reads and not chunk.whole]
+            held.peers.tell(read, UNKNOWN)
+            self._facts.add_late(read, "")
+        await held.peers.settle()
 
     # --- sending ---------------------------------------------------------------------------------------------------
     async def _deliver(self, rounds: list[int]) -> None:

@@ -11,7 +11,7 @@ from kvmesh.provenance import late_labels
 from kvmesh.provenance.known_agents import KnownAgents
 from kvmesh.purge.label_delivery import ROUND_S
 from kvmesh.purge.roster import Roster
-from tests.days.chunks import DAY_S, add_hosts, count_held, new_keys, problems, purge, put
+from tests.days.chunks import DAY_S, SPACE, add_hosts, count_held, new_keys, problems, purge, put
 from tests.days.engines import Vllm
 
 pytestmark = [pytest.mark.long, pytest.mark.lockstep, pytest.mark.timeout(300)]
@@ -185,6 +185,27 @@ def purge_with_unattributed(fleet):
     wait_for_rounds()
     assert not purge(fleet, "sender", label="x")["complete"]
     assert purge(fleet, "sender", label="x", unattributed=True)["complete"]
+
+
+def test_copy_from_a_host_that_has_yet_to_hear_of_its_missed_labels_is_purged(fleet, monkeypatch):
+    monkeypatch.setattr(late_labels, "LABELLED_MAX", 100)
+    add_hosts(fleet, "away", "sender", "reader")
+    keys = put(fleet, "away", new_keys(4))
+    kept = put(fleet, "reader", new_keys(4))
+    fleet.pass_time(10)
+    fleet.remove("away")
+    overflow(fleet, "sender", keys)
+
+    fleet.remove("sender")
+    add_hosts(fleet, "away")
+    with fleet.client("reader") as mesh, mesh.get(SPACE, keys, deadline_s=5) as hit:
+        assert hit.count == 4
+    add_hosts(fleet, "sender")
+    wait_for_rounds()
+    fleet.do(lambda: fleet.entered["away"].held.delete(keys))  # as an eviction would
+
+    purge_with_unattributed(fleet)
+    assert (count_held(fleet, "reader", keys), count_held(fleet, "reader", kept)) == (0, 4)
 
 
 @pytest.mark.parametrize("case", ["once", "twice while the sender is away", "by 0.6.0"])
