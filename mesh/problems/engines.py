@@ -13,7 +13,7 @@ from kvmesh.problems.state import NO_STATS, ClusterState, PooledEngine, problem
 from kvmesh.protocol.engine_report import REFUSAL, START_S
 from kvmesh.protocol.queries.features import level_of
 from kvmesh.protocol.responses.nodes import EngineRow
-from kvmesh.protocol.responses.problems import Problem
+from kvmesh.protocol.responses.problems import Problem, Severity
 from kvmesh.routing.loads import is_loopback_url
 from kvmesh.routing.node_load import NO_LOAD
 from kvmesh.wording import counted, listed
@@ -22,6 +22,8 @@ REFUSAL_REMEDIES: Final = {
     "version": "upgrade kvmesh in these engines",
     "user": "run the agent as the engine's user, or with --socket-group",
 }
+ABSENT_REMEDY: Final = "start it with the connector and the agent's socket; if it has both, its log says why"
+STOPPED_REMEDY: Final = "if one should run, see its log: it may still be starting, have crashed, or lack the connector"
 RESTART_REMEDY: Final = "see the engine's log, and restart it"
 DOWN_REMEDY: Final = f"{RESTART_REMEDY}. To stop one in order, send SIGTERM; vLLM needs a --shutdown-timeout for that"
 HEADLESS_REMEDY: Final = (
@@ -38,13 +40,37 @@ def _connectors(state: ClusterState) -> Iterator[Problem]:
         for engine in state.engines_of(node):
             name = f"engine {engine['url'] or engine['model']}"
             if engine["state"] == "absent":
-                remedy = "start it with the connector and the agent's socket; if it has both, its log says why"
                 is_late = (state.agents[node].get("up_s") or 0.0) >= START_S
-                yield problem("engine_absent", [node], f"{name} has not connected to the agent", remedy, alerts=is_late)
+                severity: Severity = "problem" if is_late and _responds(state, node, engine) else "warning"
+                evidence = f"{name} has not connected to the agent"
+                yield problem("engine_absent", [node], evidence, ABSENT_REMEDY, severity, alerts=is_late)
             elif engine["state"] == "stalled":
                 yield problem("engine_stalled", [node], f"{name} makes no progress", RESTART_REMEDY, "problem")
             elif engine["state"] == "down" and not _has_left(state, node, engine):
                 yield problem("engine_down", [node], f"{name} is down", DOWN_REMEDY, "problem")
+            elif engine["state"] == "down":
+                yield from _missing_successor(state, node, engine)
+
+
+def _missing_successor(state: ClusterState, node: str, engine: EngineRow) -> Iterator[Problem]:
+    """After an orderly exit. A successor that crashes before it connects looks like a scale-down."""
+    url = engine["url"]
+    processes = state.stats.get(node, NO_STATS).engines
+    if not state.is_settled(process["since_s"] for process in processes if process["url"] == url):
+        return
+
+    if _responds(state, node, engine):
+        evidence = f"engine {url} responds again, but has not connected to the agent"
+        yield problem("engine_absent", [node], evidence, ABSENT_REMEDY, "problem")
+    elif url in state.loads.get(node, NO_LOAD).engines:
+        evidence = f"engine {url} was stopped, and no successor has connected to the agent"
+        yield problem("engine_absent", [node], evidence, STOPPED_REMEDY, alerts=False)
+
+
+def _responds(state: ClusterState, node: str, engine: EngineRow) -> bool:
+    """Whether a router has got a list of models from an engine's URL, and takes it to be up."""
+    pooled = (pooled for pool in state.routers.values() for pooled in pool.engines if pooled.node == node)
+    return any(other.url == engine["url"] and other.state == "up" and other.base_models for other in pooled)
 
 
 def _has_left(state: ClusterState, node: str, engine: EngineRow) -> bool:

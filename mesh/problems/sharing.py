@@ -22,6 +22,8 @@ from kvmesh.wording import counted, listed
 
 LONG_PROMPT_TOKENS: Final = 131_072
 """A link is judged by a prompt of this length, since later tokens take longer to prefill."""
+FAR_SLOWER_FACTOR: Final = 2.0
+"""A slow path alerts if a quarter of the cluster's paths are this many times faster. Otherwise it is advice."""
 UNSAVED_REQUESTS_MIN: Final = 8
 NAMED_REQUESTS_MIN: Final = 8
 UNSAVED_CHUNKS_MIN: Final = 16
@@ -136,6 +138,7 @@ def _differences(replica: _Replica, usual: _Replica) -> list[str]:
 
 def _slow_links(state: ClusterState) -> Iterator[Problem]:
     cache_nodes = {name for name, agent in state.agents.items() if agent.get("cache_node")}
+    fast_rate = _fast_network_rate(state)
     for name, replicas in _replicas(state):
         holders = cache_nodes | {replica.node for replica in replicas}
         slowdown = common_slowdown(replica.load for replica in replicas)
@@ -149,7 +152,16 @@ def _slow_links(state: ClusterState) -> Iterator[Problem]:
                     f"{max(slow.values()) / _GBIT_BYTES:.3g} Gbit/s, and need {needed / _GBIT_BYTES:.3g}"
                 )
                 remedy = "kvmesh bench wire finds the bottleneck; use RDMA, a faster network or an fp8 KV cache"
-                yield problem("slow_link", [node], evidence, remedy)
+                is_fault = FAR_SLOWER_FACTOR * min(slow.values()) < fast_rate
+                yield problem("slow_link", [node], evidence, remedy, alerts=is_fault)
+
+
+def _fast_network_rate(state: ClusterState) -> float:
+    """The upper quartile of the bandwidths between hosts: among three, one slow host has two thirds of the paths."""
+    paths = (path for stats in state.stats.values() for path in stats.fetch.paths)
+    between_hosts = (path for path in paths if path.tier == "ram" and path.backend != "shm")
+    rates = sorted(path.confirmed_bytes_per_s for path in between_hosts if path.confirmed_bytes_per_s)
+    return rates[3 * len(rates) // 4] if rates else 0.0
 
 
 def _needed_bytes_per_s(replica: _Replica, slowdown: float) -> float:

@@ -51,6 +51,7 @@ class _Gets(msgspec.Struct, frozen=True):
 
 class _Path(msgspec.Struct, frozen=True):
     peer: str
+    backend: str = ""
     tier: str = "ram"
     confirmed_bytes_per_s: float | None = None
 
@@ -155,7 +156,12 @@ class ClusterState:
         """The severity of a fault that may come from a start of these nodes or their engines."""
         ages_s = [self.members[node].get("up_s") or 0.0 for node in nodes if node in self.members]
         ages_s += [engine["since_s"] for node in nodes for engine in self.stats.get(node, NO_STATS).engines]
-        return "problem" if min(ages_s, default=0.0) >= SETTLED_S else "warning"
+        return "problem" if self.is_settled(ages_s) else "warning"
+
+    @staticmethod
+    def is_settled(ages_s: Iterable[float]) -> bool:
+        """Whether all these starts and exits are too old to explain a fault."""
+        return min(ages_s, default=0.0) >= SETTLED_S
 
 
 def problem(

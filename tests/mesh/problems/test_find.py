@@ -9,6 +9,7 @@ import pytest
 
 from kvmesh.cli.doctor.running import CHECK_NAMES
 from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.keys.namespace import Namespace
 from kvmesh.problems.find import find_problems
 from kvmesh.problems.state import ClusterState, NodeStats
 from kvmesh.protocol.responses.problems import CAUSES
@@ -108,3 +109,56 @@ def test_state_shapes_may_differ_only_between_tp_sizes():
     second = replace(SPACE, layout="vllm states [(2, 64)]")
     assert differences(serving(m=first), serving(m=replace(second, shard=(0, 2)))) == []
     assert len(differences(serving(m=first), serving(m=second))) == 1
+
+
+@pytest.mark.parametrize(
+    ("since_s", "named", "routed_as", "expected"),
+    [
+        (60, True, "up", []),  # the router may not have noticed the exit yet
+        (3600, True, "up", [("problem", True)]),
+        (3600, True, "down", [("warning", False)]),
+        (300, False, "up", [("problem", True)]),
+        (300, False, "down", []),
+    ],
+)
+def test_engine_that_has_exited_in_order(since_s, named, routed_as, expected):
+    url = "http://a:8000"
+    agent = member("a", meta={"level": "1"}, engines=[{"url": url, "model": "m", "state": "down", "stopped": True}])
+    load = NodeLoad(engines=(url,) * named, statuses=(EngineStatus(url, "m", "down", has_left=True),))
+    stats = {
+        "a": {"engines": [{"url": url, "since_s": since_s, "leaving": True}]},
+        "r": {"router": {"engines": [{"node": "a", "url": url, "state": routed_as, "base_models": ["m"]}]}},
+    }
+    problems = find(agent, member("r", role="router"), stats=stats, loads={"a": load})
+
+    assert [(problem["severity"], problem["alerts"]) for problem in problems] == expected
+    assert {problem["cause"] for problem in problems} <= {"engine_absent"}
+
+
+@pytest.mark.parametrize(
+    ("hosts", "odd_pair", "odd_gbits", "backend", "alerting"),
+    [
+        ("abcdefgh", "ab", 25, "zmq", ""),
+        ("abcdefgh", "ab", 15, "zmq", ""),
+        ("abcdefgh", "ab", 1, "zmq", "ab"),
+        ("abcdefgh", "ab", 100, "zmq", ""),
+        ("abc", "ab", 100, "shm", ""),
+        ("abc", "ab", 100, "zmq", "abc"),  # c is the slow host
+    ],
+)
+def test_slow_link_alerts_only_if_other_paths_are_far_faster(hosts, odd_pair, odd_gbits, backend, alerting):
+    """All other paths have 25 Gbit/s, and a load of Llama 70B needs 47."""
+    space = Namespace("llama", "r", "bfloat16", 80, 1, 128, shard=(0, 8))
+    load = msgspec.structs.replace(serving(m=space), prefill_tokens_per_s=14_300.0)
+
+    def path(reader, peer):
+        is_odd = {reader, peer} == set(odd_pair)
+        gbits = odd_gbits if is_odd else 25
+        return {"peer": peer, "backend": backend if is_odd else "zmq", "confirmed_bytes_per_s": gbits * 1e9 / 8}
+
+    stats = {host: {"fetch": {"paths": [path(host, peer) for peer in hosts if peer != host]}} for host in hosts}
+    problems = find(*map(member, hosts), stats=stats, loads=dict.fromkeys(hosts, load))
+
+    assert {problem["cause"] for problem in problems} == {"slow_link"}
+    assert {node for problem in problems for node in problem["nodes"]} == set(hosts)
+    assert {node for problem in problems if problem["alerts"] for node in problem["nodes"]} == set(alerting)

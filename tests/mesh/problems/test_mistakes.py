@@ -170,6 +170,37 @@ def test_engine_that_stops_in_order_is_no_problem(site, cli):
     assert listed(site, []) == []
 
 
+@pytest.mark.parametrize("had_engine", [True, False], ids=["after an orderly exit", "beside a new agent"])
+def test_engine_that_comes_back_without_its_connector_is_a_problem(site, cli, monkeypatch, had_engine):
+    monkeypatch.setattr(state, "SETTLED_S", 0.0)
+    monkeypatch.setattr(engines, "START_S", 0.0)
+    with start_c(site, url := server(site)) as mesh:
+        if had_engine:
+            connect(mesh, is_leaving=True)
+
+    wait_until(lambda: doctor(cli, site, "c") == (1, [("engine_absent", "problem")]), 15, "doctor fails")
+    [problem] = listed(site, [("engine_absent", "c")])
+    assert problem["alerts"]
+    assert url in problem["evidence"]
+
+    connect(site.agents.mesh("c"))
+    assert listed(site, []) == []
+
+
+@pytest.mark.parametrize("has_router", [True, False])
+def test_successor_that_crashes_while_it_starts_is_a_warning_that_does_not_alert(site, cli, monkeypatch, has_router):
+    monkeypatch.setattr(state, "SETTLED_S", 0.0)
+    with start_c(site, f"http://127.0.0.1:{free_port()}") as mesh:
+        connect(mesh, is_leaving=True)
+    if not has_router:
+        site.stop_router("r")
+
+    [problem] = listed(site, [("engine_absent", "c")])
+    assert "was stopped" in problem["evidence"]
+    assert not problem["alerts"]
+    assert doctor(cli, site, "c") == (0, [("engine_absent", "warning")])
+
+
 # --- engines and their URLs ------------------------------------------------------------------------------------------
 def test_all_views_show_one_list_and_only_the_faulty_host_exits_1(site, cli, monkeypatch):
     monkeypatch.setattr(state, "SETTLED_S", 0.0)
