@@ -185,7 +185,7 @@ class HolderRead:
         reads = self._reads
         now = reads.clock()
         self._owed = len(self._wants)
-        reads.rates.began(self._path, now)
+        reads.rates.began(self._path, now, self._holder.rtt_s)
 
         # The plan enforces the deadline itself. The transport's timeout is set later than that, so that a missed
         # deadline is not mistaken for a failure of the holder.

@@ -3,7 +3,10 @@
 An engine loads, and a router moves a conversation, only if the link is fast enough, and only that would measure the
 link. So a wrong estimate would never be corrected. A probe reads a few of the peer's chunks into scratch memory, and
 discards them. It begins small, and grows until it uses all lanes and takes long enough to time. A read that times out
-shows how fast the link is at most. Runs on the agent's event loop.
+shows how fast the link is at most.
+
+One peer alone does not show whether its link or this node's is the limit, and so whether several holders are faster
+than one. So a probe of this node's link reads from several peers at once. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -15,10 +18,11 @@ import random
 import time
 from collections.abc import Callable, Container, Sequence
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvmesh.discovery import Discovery, Member
-from kvmesh.fetch.rates import RATE_SAMPLE_BYTES_MIN, RATE_STALE_S, PeerPath, Rates
+from kvmesh.fetch.rates import RATE_AGREES_FACTOR, RATE_SAMPLE_BYTES_MIN, RATE_STALE_S, PeerPath, Rates
+from kvmesh.fetch.survey import PLAN_HOLDERS_MAX
 from kvmesh.protocol.queries import PROBE_BYTES_MAX, PROBE_FEATURE, ProbeAnswer, ProbeQuery, ask_peer
 from kvmesh.protocol.queries.features import level_of
 from kvmesh.protocol.queries.fetches import PROBE_SHARE_MAX
@@ -39,6 +43,22 @@ GROWTH: Final = 4
 READ_S_MAX: Final = 2.0
 MEMORY_SHARE_MAX: Final = 1 / 16
 """The scratch memory of a probe evicts at most this share of the cache."""
+RTT_SHARE_MAX: Final = 0.75
+"""At most this share of a read counts as its round trip, of which a busy peer gives too long an estimate."""
+LINK_FULL_SHARE: Final = 0.8
+"""This node's link is full if peers together reach less than this share of the sum of their bandwidths."""
+
+
+class _Offer(NamedTuple):
+    """The chunks that a peer has named for a probe, each with its size."""
+
+    address: str
+    chunks: Sequence[tuple[bytes, int]]
+    rtt_s: float
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(size for _, size in self.chunks)
 
 
 class LinkProbe:
@@ -60,12 +80,23 @@ class LinkProbe:
         self._rates = rates
         self._is_wanted = is_wanted
         self._retry_at: dict[str, float] = {}
+        self._link_due_at = -math.inf
+        self._link_peers = 0
+        """How many peers the last probe of this node's link could use."""
 
     async def run(self) -> None:
         """Probe one peer after the other. Never returns."""
         while True:
             await asyncio.sleep(INTERVAL_S * random.uniform(1, 1.5))  # noqa: S311 - so that agents do not probe in step
-            if time.monotonic() >= self._rates.next_probe_at and self._is_wanted() and (peer := self._next_peer()):
+            if time.monotonic() < self._rates.next_probe_at or not self._is_wanted():
+                continue
+
+            remote = self._remote_peers()
+            if len(remote) > 1 and (len(remote) > self._link_peers or time.monotonic() >= self._link_due_at):
+                await self._probe_link(remote)
+                self._link_peers = len(remote)
+                self._link_due_at = max(time.monotonic(), self._rates.next_probe_at) + OLD_S
+            elif peer := self._next_peer():
                 self._retry_at[peer.name] = time.monotonic() + EMPTY_RETRY_S
                 await self._probe(peer)
 
@@ -73,19 +104,23 @@ class LinkProbe:
         """Forget all other peers."""
         self._retry_at = {peer: retry_at for peer, retry_at in self._retry_at.items() if peer in peers}
 
+    def _peers(self) -> list[Member]:
+        agents = (peer for peer in self._discovery.members()[1:] if peer.role == "agent" and peer.state == "alive")
+        return [peer for peer in agents if peer.has_feature(PROBE_FEATURE)]
+
     def _next_peer(self) -> Member | None:
-        """The slowest peer whose bandwidth is in doubt; otherwise the one that has waited longest."""
+        """A peer whose bandwidth is in doubt, the slower the sooner; otherwise the one that has waited longest."""
         now = time.monotonic()
         due = []
-        for peer in self._discovery.members()[1:]:
+        for peer in self._peers():
             retry_at = self._retry_at.get(peer.name, -math.inf)
-            if peer.role != "agent" or peer.state != "alive" or not peer.has_feature(PROBE_FEATURE) or now < retry_at:
+            if now < retry_at:
                 continue
 
             path = self._path(peer)
             age_s = now - self._rates.confirmed_at(path)
             if age_s > RATE_STALE_S and self._rates.is_doubted(path, now):
-                due.append(((0, self._rates.bytes_per_s(path, now) or 0.0), peer))
+                due.append(((0, (self._rates.bytes_per_s(path, now) or 0.0) / age_s), peer))
             elif age_s > OLD_S:
                 due.append(((1, retry_at), peer))
 
@@ -95,84 +130,175 @@ class LinkProbe:
     async def _probe(self, peer: Member) -> None:
         """The fastest read counts: a connection's set-up, a stall and other traffic only make a read slower."""
         path = self._path(peer)
-        bytes_max = min(PROBE_BYTES_MAX, int(MEMORY_SHARE_MAX * self._store.capacity_bytes))
-        query = ProbeQuery(RATE_SAMPLE_BYTES_MIN, 0, self._rates.bytes_per_s(path, time.monotonic()) or 0.0)
+        expected = self._rates.bytes_per_s(path, time.monotonic()) or 0.0
+        query = ProbeQuery(RATE_SAMPLE_BYTES_MIN, 0, expected)
         lanes = lane_count()
 
         rates: list[float] = []
         full_reads = 0
+        rtt_s = math.inf
         while full_reads < 2:
-            chunks = await self._ask(peer, query)
-            if not chunks:
+            offer = await self._ask(peer, query, self._room_bytes())
+            if offer is None:
                 return
 
-            took_s = await self._read(peer.address, chunks)
-            if took_s is None:
+            rtt_s = min(rtt_s, offer.rtt_s)
+            times_s = await self._read([offer._replace(rtt_s=rtt_s)])
+            if times_s is None:
                 self._retry_at[peer.name] = time.monotonic() + OLD_S
                 return
 
-            read_bytes = sum(size for _, size in chunks)
+            [took_s] = times_s
             if took_s == math.inf and not rates:
-                self._rates.confirm_at_most(path, read_bytes / READ_S_MAX, time.monotonic())
+                self._rates.confirm_at_most(path, offer.size_bytes / READ_S_MAX, time.monotonic())
                 return
             if took_s == math.inf:
                 break
 
-            rates.append(read_bytes / took_s)
+            rates.append(offer.size_bytes / took_s)
             size_bytes = query.size_bytes
-            if took_s < LONG_ENOUGH_S and size_bytes < bytes_max:
-                size_bytes = min(GROWTH * max(size_bytes, read_bytes), bytes_max)
+            if took_s < LONG_ENOUGH_S and size_bytes < self._bytes_max():
+                size_bytes = min(GROWTH * max(size_bytes, offer.size_bytes), self._bytes_max())
             elif query.lanes or lanes == 1:
                 full_reads += 1
             query = ProbeQuery(size_bytes, lanes, rates[-1])
 
-        self._rates.confirm(path, max(rates[-2:]), time.monotonic())
+        if not self._is_wanted():  # a fetch has begun meanwhile, and has taken its share of the link
+            return
+
+        rate = max(rates[-2:])
+        self._rates.confirm(path, rate, time.monotonic())
+        if expected and not expected / RATE_AGREES_FACTOR < rate < expected * RATE_AGREES_FACTOR:
+            self._link_due_at = -math.inf  # the link's rate rests on those of the paths
+
+    def _remote_peers(self) -> list[tuple[Member, float]]:
+        """Up to as many measured peers on other hosts as a fetch reads from, at random, each with its bandwidth."""
+        now = time.monotonic()
+        peers = []
+        for peer in self._peers():
+            path = self._path(peer)
+            rate = self._rates.bytes_per_s(path, now)
+            if rate and path.is_remote and self._rates.confirmed_at(path) > -math.inf:
+                peers.append((peer, rate))
+
+        return random.sample(peers, min(len(peers), PLAN_HOLDERS_MAX))
+
+    async def _probe_link(self, peers: Sequence[tuple[Member, float]]) -> None:
+        """Read from twice as many of these peers each time, until they slow each other down."""
+        count = 1
+        while count < len(peers):
+            count = min(2 * count, len(peers))
+            rate = max([await self._read_together(peers[:count]) for _ in range(2)])
+            if not rate:
+                return
+            if rate < LINK_FULL_SHARE * sum(alone for _, alone in peers[:count]):
+                break
+
+        self._rates.confirm_link(rate, time.monotonic())
+
+    async def _read_together(self, peers: Sequence[tuple[Member, float]]) -> float:
+        """The bandwidth from these peers at once; 0 if the read fails, or a fetch has got in its way."""
+        offers = []
+        for peer, rate in peers:
+            size_bytes = min(max(int(rate * LONG_ENOUGH_S), RATE_SAMPLE_BYTES_MIN), self._bytes_max())
+            offer = await self._ask(peer, ProbeQuery(size_bytes, lane_count(), rate), self._room_bytes() / len(peers))
+            if offer is None:
+                return 0.0
+            offers.append(offer)
+
+        times_s = await self._read(offers)
+        if times_s is None or math.inf in times_s or not self._is_wanted():
+            return 0.0
+        return _joint_rate([offer.size_bytes for offer in offers], times_s, [rate for _, rate in peers])
 
     def _path(self, peer: Member) -> PeerPath:
         return PeerPath(peer.name, self._transport.backend(peer.address))
 
-    async def _ask(self, peer: Member, query: ProbeQuery) -> Sequence[tuple[bytes, int]]:
+    async def _ask(self, peer: Member, query: ProbeQuery, room_bytes: float) -> _Offer | None:
         call = self._transport.call
+        began_s = time.monotonic()
         answer = await ask_peer(call, peer.address, query, ProbeAnswer, READ_S_MAX, level=level_of(peer.meta))
-        if answer is None:
-            return []
+        rtt_s = min(time.monotonic() - began_s, peer.rtt_s or math.inf)
+        if answer is None or not answer.chunks:
+            return None
 
         ends = itertools.accumulate(size for _, size in answer.chunks)
-        fitting = sum(end <= self._room_bytes() for end in ends)
-        return answer.chunks[: max(fitting, 1)]
+        fitting = sum(end <= room_bytes for end in ends)
+        return _Offer(peer.address, answer.chunks[: max(fitting, 1)], rtt_s)
+
+    def _bytes_max(self) -> int:
+        return min(PROBE_BYTES_MAX, int(MEMORY_SHARE_MAX * self._store.capacity_bytes))
 
     def _room_bytes(self) -> float:
         return max(MEMORY_SHARE_MAX * self._store.capacity_bytes, self._store.extents.free_bytes)
 
-    async def _read(self, address: str, chunks: Sequence[tuple[bytes, int]]) -> float | None:
-        """How long it takes to read these chunks; infinite if the read times out. None if they are too few or too
-        large, or the read fails."""
+    async def _read(self, offers: Sequence[_Offer]) -> list[float] | None:
+        """Read these offers at once. Returns how long the bytes of each took; infinite if its read timed out. None if
+        the chunks are too few or too large, or a read fails."""
         store = self._store
-        if not RATE_SAMPLE_BYTES_MIN / 2 <= sum(size for _, size in chunks) <= self._room_bytes():
+        sizes = [offer.size_bytes for offer in offers]
+        if min(sizes) < RATE_SAMPLE_BYTES_MIN / 2 or sum(sizes) > self._room_bytes():
             return None
 
         store.add_owner(self)
         try:
-            wants = []
-            for key, size in chunks:
-                offset = store.reserve(self, b"probe" + key, b"", size, speculative=True, evicts_kept=False)
-                if offset < 0:
-                    return None
-                wants.append(Want(key, self._arena.view(offset, size)))
-            return await self._timed(address, wants)
+            wants: list[list[Want]] = [[] for _ in offers]
+            for number, offer in enumerate(offers):
+                for key, size in offer.chunks:
+                    scratch_key = b"probe %d " % number + key  # peers may name the same chunk
+                    offset = store.reserve(self, scratch_key, b"", size, speculative=True, evicts_kept=False)
+                    if offset < 0:
+                        return None
+                    wants[number].append(Want(key, self._arena.view(offset, size)))
+            return await self._timed_together(offers, wants)
         finally:
             store.drop_owner(self)
 
-    async def _timed(self, address: str, wants: Sequence[Want]) -> float | None:
+    async def _timed_together(self, offers: Sequence[_Offer], wants: Sequence[Sequence[Want]]) -> list[float] | None:
         began_s = time.monotonic()
-        reading = self._transport.read(address, wants, deadline_s=READ_S_MAX)
+        longest_rtt_s = max(offer.rtt_s for offer in offers)
+        async with asyncio.TaskGroup() as group:  # it ends only when nothing writes to the scratch memory any more
+            reads = [
+                group.create_task(self._timed(offer, wanted, longest_rtt_s - offer.rtt_s))
+                for offer, wanted in zip(offers, wants, strict=True)
+            ]
+
+        pause_s = (time.monotonic() - began_s) / PROBE_SHARE_MAX
+        self._rates.next_probe_at = max(self._rates.next_probe_at, began_s) + pause_s
+
+        times_s = [took_s for read in reads if (took_s := read.result())]
+        return times_s if len(times_s) == len(offers) else None
+
+    async def _timed(self, offer: _Offer, wants: Sequence[Want], delay_s: float) -> float | None:
+        """The time of a read without its round trip. After `delay_s`, its bytes arrive with those of farther peers."""
+        await asyncio.sleep(delay_s)
+
+        began_s = time.monotonic()
+        reading = self._transport.read(offer.address, wants, deadline_s=READ_S_MAX)
         try:
             outcomes = [landing.outcome async for landings in reading for landing in landings]
             took_s = time.monotonic() - began_s
         finally:
             await reading.close()
 
-        self._rates.next_probe_at = max(self._rates.next_probe_at, began_s) + took_s / PROBE_SHARE_MAX
         if len(outcomes) < len(wants) and took_s >= READ_S_MAX - READ_GRACE_S:
             return math.inf
-        return took_s if outcomes.count(Outcome.LANDED) == len(wants) and took_s > 0 else None
+        if outcomes.count(Outcome.LANDED) < len(wants):
+            return None
+        return took_s - min(offer.rtt_s, RTT_SHARE_MAX * took_s)
+
+
+def _joint_rate(sizes: Sequence[int], times_s: Sequence[float], rates: Sequence[float]) -> float:
+    """The highest total bandwidth that simultaneous reads must have had. `rates`: that of each alone.
+
+    The link is no longer full once some reads have ended, and chunks are seen only when they are whole. But when one
+    read ends, each other one lacks at most what its own rate brings in its remaining time.
+    """
+    best = 0.0
+    for end_s in times_s:
+        arrived_bytes = 0.0
+        for size_bytes, took_s, rate in zip(sizes, times_s, rates, strict=True):
+            later_bytes = rate * max(took_s - end_s, 0.0)
+            arrived_bytes += max(size_bytes - later_bytes, 0.0)
+        best = max(best, arrived_bytes / end_s)
+    return best

@@ -81,8 +81,10 @@ class QueryHandler:
                 return _later(self.health.document)
             case queries.PeersRateQuery():
                 return _later(partial(views.peers_rate, query.space_id))
+            case queries.LoadQuery() if self._reports is not None:
+                return self._reports.load(with_total=query.with_total).encode()
             case queries.LoadQuery():
-                return views.all_models if self._reports is None else self._reports.load().encode()
+                return views.all_models
             case queries.NodesQuery():
                 return _later(views.nodes_and_engines)
             case queries.ModelsQuery():

@@ -84,6 +84,8 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     """See `MemoryPressure`. Older nodes neither send nor read it."""
     disk_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The size of the node's working disks. Older nodes neither send nor read it."""
+    total_bytes_per_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    """The bandwidth from all other hosts together; 0 if it is unknown. It is sent only to nodes that ask for it."""
     report: EngineReport = NO_REPORT
     """The engine's own report; set only on per-engine loads returned by `of`. Like `reported_at`, it is not sent."""
     reported_at: float = 0.0
@@ -238,6 +240,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
 
         for engine in self.by_engine.values():
             engine.paths = self.paths
+            engine.total_bytes_per_s = self.total_bytes_per_s
             engine.is_draining = self.is_draining
             engine.serves = engine.serves or self.serves
             engine.sets = self.sets

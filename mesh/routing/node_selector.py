@@ -1,6 +1,6 @@
 """Computes the cost of a prompt on each engine, and chooses among the scores (`score`).
 
-Each chunk has the cost of its fastest source: the node's memory, its disk, a peer's memory or a peer's disk. A node
+Each chunk has the cost of its fastest source: the node's memory, its disk, or the peers that hold it, together. A node
 fetches or reads only chunks that it could not prefill sooner (`kvmesh.fetch.price`). So a popular prefix spreads as
 soon as waiting for its holder takes longer than copying it to another node, long before the holder is full. The other
 node is then a holder, too. No I/O, no clock; the random source is an argument.
@@ -8,7 +8,7 @@ node is then a holder, too. No I/O, no clock; the random source is an argument.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from math import inf
 from random import Random
 from typing import Final
@@ -148,7 +148,7 @@ class NodeSelector:
             if not (read or fetched):
                 size_bytes += prompt.window_bytes
 
-            rate, is_rate_measured = _fetch_rate(sources, end, engine.paths, link_rate)
+            rate, is_rate_measured = _fetch_rate(sources, end, engine, link_rate)
             if end <= disk_end and disk_rate >= rate:
                 read += chunks
                 reading_s += size_bytes / disk_rate
@@ -166,12 +166,12 @@ class NodeSelector:
         return best
 
 
-def _fetch_rate(sources: Sources, end: int, paths: Mapping[str, float], link_rate: float) -> tuple[float, bool]:
-    """The bandwidth from the best peer that holds the first `end` chunks, and whether that path was measured."""
+def _fetch_rate(sources: Sources, end: int, engine: Candidate, link_rate: float) -> tuple[float, bool]:
+    """The bandwidth from the peers that hold the first `end` chunks, and whether it was measured."""
     holders = sources.get(end) or next((longer for stop, longer in sources.items() if stop > end), [])
-    measured = [min(paths[name], rate_max) for name, rate_max in holders if name in paths]
+    measured = [min(engine.paths[name], rate_max) for name, rate_max in holders if name in engine.paths]
     if measured:
-        return max(measured), True
+        return engine.fetch_bytes_per_s(measured), True
 
     assumed = [min(link_rate, rate_max) for _, rate_max in holders]
     return max(assumed, default=0.0), False
@@ -186,11 +186,8 @@ def _fetch_plan(
     if chunks <= 0 or not holders:
         return _NO_LOAD
 
-    rate = 0.0
-    for name, _ in holders:
-        measured = engine.paths.get(name, 0.0)
-        if measured > rate:
-            rate = measured
+    measured = [engine.paths[name] for name, _ in holders if name in engine.paths]
+    rate = engine.fetch_bytes_per_s(measured) if measured else 0.0
 
     expected_rate = rate or engine.assumed_bytes_per_s(assumed)
     fetching_s = fetch_s(chunks * prompt.chunk_bytes + prompt.window_bytes, expected_rate, assumed.rtt_s)

@@ -9,7 +9,7 @@ Pure functions.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -48,6 +48,12 @@ class Candidate(msgspec.Struct, gc=False):
     """Set if the engine interleaves prefills, so that a new prompt need not wait for all of `queue_tokens`."""
     crowding: float = 0.0
     """The tokens of the engine's other `ActiveSessions`, divided by those that its KV cache holds."""
+    total_bytes_per_s: float = 0.0
+    """See `NodeLoad`."""
+
+    def fetch_bytes_per_s(self, rates: Sequence[float]) -> float:
+        """The bandwidth from holders with these measured `rates` at once. They add up to at most the node's total."""
+        return max(min(sum(rates), self.total_bytes_per_s), *rates)
 
     def assumed_bytes_per_s(self, parameters: RoutingParameters) -> float:
         """The bandwidth to assume from a peer that was not measured.

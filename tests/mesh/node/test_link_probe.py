@@ -8,9 +8,10 @@ from unittest import mock
 
 import pytest
 
+from kvmesh.fetch.price import PRICE_SHARE
 from kvmesh.fetch.rates import RATE_CONFIRMED_S, RATE_DOUBTED_S, RATE_PROBED_S, RATE_STALE_S, PeerPath, Rates
 from kvmesh.node import link_probe
-from kvmesh.protocol.queries import ProbeQuery
+from kvmesh.protocol.queries import LoadQuery, ProbeQuery
 from kvmesh.protocol.queries.fetches import PROBE_SHARE_MAX
 from kvmesh.router.process import open_router
 from kvmesh.routing.memory_pressure import MemoryPressure
@@ -19,6 +20,7 @@ from kvmesh.settings import RouterSettings
 from kvmesh.tiers.peer_reads import PROBE_EXPECTED_S
 from kvmesh.transport.interface import Outcome
 from kvmesh.transport.memory import MemoryTransport
+from tests.mesh.fetch.shared_links import GBIT, READER, SharedLinks, Source
 from tests.support import content
 from tests.support.agents import MIB
 from tests.support.cores import use_lanes
@@ -178,6 +180,43 @@ def test_probe_reads_a_chunk_for_each_lane(agents, link, monkeypatch):
     assert link.read_bytes == (1 + 8 + 8) * MIB
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("reader_gbits", "loads"), [(2.5, [False, False, False]), (10, [False, True, True])])
+def test_lookup_explain_and_route_agree_on_one_two_and_three_holders(agents, monkeypatch, reader_gbits, loads):
+    """Each holder has 2.5 Gbit/s, and a load needs 3.5."""
+    use_lanes(monkeypatch, 1)
+    tokens_per_s = PRICE_SHARE * 3.5 * GBIT * SPACE.chunk_tokens / MIB
+    links = SharedLinks(reader_gbits, {name: Source(2.5) for name in "abc"})
+    read_chunk = MemoryTransport._read_chunk
+
+    async def paced(transport, holder, *arguments):
+        await links.send([holder.name, READER], MIB)
+        await read_chunk(transport, holder, *arguments)
+
+    monkeypatch.setattr(MemoryTransport, "_read_chunk", paced)
+    chains = [content.chain_of(SPACE, seed, 8) for seed in range(3)]
+    for index, name in enumerate("abc"):
+        agents.start(name, memory=32 * MIB, join=tuple("abc"[:index]))
+        agents.mesh(name).put(SPACE, {key: content.fill(key) for chain in chains[index:] for key in chain})
+    agents.start(READER, memory=128 * MIB, join=tuple("abc"))
+    mesh = agents.mesh(READER)
+
+    with agents.clock.stopped():
+        mesh.tell_load(0, tokens_per_s)
+        mesh.stats()
+        for _ in range(6):
+            agents.advance(10)
+
+        found = [mesh.lookup(SPACE, chain, deadline_s=60, prefill_tokens_per_s=tokens_per_s) for chain in chains]
+        explained = [mesh.explain(SPACE, chain, deadline_s=60) for chain in chains]
+        routes = [agents.mesh("a").route(SPACE, chain, nodes=[READER], will_send=False) for chain in chains]
+
+    assert [lookup.chunks > 0 for lookup in found] == loads
+    assert [response["found"] > 0 for response in explained] == loads
+    assert [route["candidates"][0]["fetch_s"] > 0 for route in routes] == loads
+    assert "total_bytes_per_s" not in mesh._ask(LoadQuery()), "an older router has not asked for it"
+
+
 def test_holder_serves_the_probes_of_63_peers_for_a_hundredth_of_the_time(agents, link):
     query = ProbeQuery(16 * MIB, bytes_per_s=160 * MIB)
     served_s = 0.0
@@ -199,18 +238,21 @@ class ManyPeers(link_probe.LinkProbe):
         self.read_s = 0.0
         discovery = SimpleNamespace(members=lambda: [own, *self.peers])
         transport = SimpleNamespace(backend=lambda _: "zmq", read=self._start_read)
-        super().__init__(discovery, transport, SimpleNamespace(capacity_bytes=1 << 40), None, self.rates, lambda: True)
+        store = SimpleNamespace(capacity_bytes=1 << 40, extents=SimpleNamespace(free_bytes=0))
+        super().__init__(discovery, transport, store, None, self.rates, lambda: True)
 
-    async def _ask(self, *_):
-        return [(b"", 256 * MIB)]
+    async def _ask(self, peer, *_):
+        return link_probe._Offer(peer.address, [(b"", 256 * MIB)], 0.0)
 
-    async def _read(self, address, _chunks):
-        return await self._timed(address, [None])
+    async def _read(self, offers):
+        began_s = time.monotonic()
+        times_s = await self._timed_together(offers, [[None]] * len(offers))
+        self.read_s += time.monotonic() - began_s
+        return times_s
 
     def _start_read(self, *_, **__):
         async def landings():
             await asyncio.sleep(0.1)
-            self.read_s += 0.1
             yield [SimpleNamespace(outcome=Outcome.LANDED)]
 
         return mock.AsyncMock(__aiter__=lambda _: landings())
