@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 import zmq
 import zmq.asyncio
 
+from kvmesh.transport.access import Access
 from kvmesh.transport.frames import (
     Message,
     encode,
@@ -26,8 +27,8 @@ Reply = Callable[[list[bytes]], list[list[bytes]]]
 
 
 @contextlib.asynccontextmanager
-async def transport(source: Chunks | None = None) -> AsyncIterator[ZmqTransport]:
-    opened = await open_zmq("127.0.0.1", 0, source, echo)
+async def transport(source: Chunks | None = None, access: Access | None = None) -> AsyncIterator[ZmqTransport]:
+    opened = await open_zmq("127.0.0.1", 0, source, echo, access=access)
     try:
         yield opened
     finally:

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
+from kvmesh.transport.access import ClusterKeys
 from kvmesh.transport.errors import SettingsError, UnreachableError
 from kvmesh.transport.frames import Answer, decode_at_holder, encode
 from kvmesh.transport.limits import KIB, MESH_PROTOCOL_VERSION, MIB, QUIET_HEARTBEAT_TIMEOUT_S
@@ -23,6 +24,11 @@ from tests.support.ports import free_port, has_ipv6
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, two, wants
 from tests.transport.scripted_peers import bulk_links, transport
+
+
+@pytest.fixture(params=["no key", "key"])
+def access(request: pytest.FixtureRequest) -> ClusterKeys | None:
+    return ClusterKeys(lambda: (bytes(32),)) if request.param == "key" else None
 
 
 # --- the port ----------------------------------------------------------------------------------------------------
@@ -95,12 +101,12 @@ def full() -> Iterator[str]:
 @pytest.mark.parametrize(
     ("peer", "module", "timeout"), [(full, zmq_links, "CONNECT_TIMEOUT_S"), (mute, zmtp, "HANDSHAKE_TIMEOUT_S")]
 )
-def test_peer_is_unreachable_if_connect_or_handshake_times_out(monkeypatch, peer, module, timeout) -> None:
+def test_peer_is_unreachable_if_connect_or_handshake_times_out(access, monkeypatch, peer, module, timeout) -> None:
     monkeypatch.setattr(module, timeout, 0.05)
 
     async def main() -> None:
         with peer() as address:
-            async with transport() as node:
+            async with transport(access=access) as node:
                 with pytest.raises(UnreachableError, match="nothing answers"):
                     await node.call(address, b"", timeout_s=1000)
                 assert await collect(node.read(address, wants([0], 1), deadline_s=1000)) == {}
@@ -109,11 +115,11 @@ def test_peer_is_unreachable_if_connect_or_handshake_times_out(monkeypatch, peer
     asyncio.run(main())
 
 
-def test_call_reconnects_if_the_idle_connection_is_near_its_heartbeat_timeout() -> None:
+def test_call_reconnects_if_the_idle_connection_is_near_its_heartbeat_timeout(access) -> None:
     """An occasional caller does not run its event loop between calls, so it does not answer heartbeats."""
 
     async def main() -> None:
-        async with transport() as caller, transport() as peer:
+        async with transport(access=access) as caller, transport(access=access) as peer:
             await caller.call(peer.address, b"", timeout_s=LONG_S)
             (link,) = caller._caller._pool
             await caller.call(peer.address, b"", timeout_s=LONG_S)
@@ -148,13 +154,13 @@ def test_response_that_arrives_while_the_event_loop_is_blocked_does_not_time_out
 
 
 @pytest.mark.usefixtures("receiver")
-def test_idle_connections_are_closed_and_opened_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_connections_are_closed_and_opened_again(access, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq_links, "LINK_IDLE_S", 0.02)
     monkeypatch.setattr(zmq_links, "TICK_S", 0.01)
 
     async def main() -> None:
         source = Chunks.filled(1, 10)
-        async with transport(source) as holder, transport() as reader:
+        async with transport(source, access) as holder, transport(access=access) as reader:
             for _ in range(2):
                 assert await reader.call(holder.address, b"x", timeout_s=LONG_S) == b"x"
                 assert len(await collect(reader.read(holder.address, wants([0], 10), deadline_s=LONG_S))) == 1
@@ -168,10 +174,10 @@ def test_idle_connections_are_closed_and_opened_again(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.usefixtures("one_lane")
-def test_concurrent_reads_spread_over_a_bounded_number_of_connections() -> None:
+def test_concurrent_reads_spread_over_a_bounded_number_of_connections(access) -> None:
     async def main() -> None:
         source = Chunks.filled(8, MIB)
-        async with transport(source) as holder, transport() as reader:
+        async with transport(source, access) as holder, transport(access=access) as reader:
             reads = [collect(reader.read(holder.address, wants(range(8), MIB), deadline_s=LONG_S)) for _ in range(5)]
             assert [len(landings) for landings in await asyncio.gather(*reads)] == [8] * 5
             assert len(bulk_links(reader)) == 2
@@ -222,11 +228,11 @@ def test_opening_and_closing_leaks_nothing() -> None:
     assert all(instance in before for instance in transports())
 
 
-def test_close_returns_promptly_during_a_read() -> None:
+def test_close_returns_promptly_during_a_read(access) -> None:
     async def main() -> None:
         source = Chunks.filled(60, MIB)
-        async with transport(source) as holder:
-            reader = await open_zmq("127.0.0.1", 0, None, echo)
+        async with transport(source, access) as holder:
+            reader = await open_zmq("127.0.0.1", 0, None, echo, access=access)
             reading = reader.read(holder.address, wants(range(60), MIB), deadline_s=LONG_S)
             await reading.__anext__()
             began = time.monotonic()

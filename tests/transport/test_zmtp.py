@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.transport.access import ClusterKeys
 from kvmesh.transport.limits import (
     FRAME_BYTES_MAX,
     HANDSHAKE_TIMEOUT_S,
@@ -15,9 +17,11 @@ from kvmesh.transport.limits import (
     HEARTBEAT_INTERVAL_S,
     HEARTBEAT_TIMEOUT_S,
     QUIET_HEARTBEAT_INTERVAL_S,
+    QUIET_HEARTBEAT_TIMEOUT_S,
 )
 from kvmesh.transport.zmq import zmtp
 from kvmesh.transport.zmq.handshake import Null
+from kvmesh.transport.zmq.secure import CurveClient, CurveServer
 from kvmesh.transport.zmq.zmtp import (
     PARTS_PER_MESSAGE_MAX,
     UNSENT_BYTES_MAX,
@@ -99,6 +103,68 @@ def opened(welcome: bytes = WELCOME) -> ZmtpConnection:
     return connection
 
 
+class Session:
+    """A connection after a real handshake. Tests feed it and read its output as plain ZMTP frames.
+
+    `kind`: without a cluster key; with one, for calls (each frame is encrypted); or with one, for chunks (the owner of
+    the socket encrypts the stream).
+    """
+
+    def __init__(self, kind: str, *, is_quiet: bool = False) -> None:
+        keys = ClusterKeys(lambda: (bytes(32),))
+        ours, theirs = Null(), Null(b"ROUTER", b"DEALER")
+        if kind != "no key":
+            ours, theirs = CurveClient(keys, for_calls=kind == "key, calls"), CurveServer(keys)
+
+        self.connection = ZmtpConnection(ours, whole=kind == "key, calls")
+        self.connection.is_quiet = is_quiet
+        self.connection.open(0.0)
+        peer = ZmtpConnection(theirs)
+        drain(self.connection, peer.take_outgoing()[0])  # its greeting
+        while not self.connection.ready:
+            drain(peer, self.connection.take_outgoing()[0])
+            drain(self.connection, peer.take_outgoing()[0])
+        self._cipher = peer.frame_cipher
+
+    def on_wire(self, plain: bytes) -> bytes:
+        """These frames as the peer would send them."""
+        if self._cipher is None:
+            return plain
+        return b"".join(self._cipher.encrypt(flags, body) for flags, body in frames_of(plain))
+
+    def feed(self, plain: bytes, at_once: int = 1 << 30) -> list[bytes]:
+        """Receive these frames. Returns the bodies of those that belong to messages."""
+        seen = drain(self.connection, self.on_wire(plain), at_once)
+        return [item.data if isinstance(item, FirstFrame) else item for item in seen]
+
+    def sent(self) -> bytes:
+        """The frames that the connection has sent since the last call."""
+        unchanged, to_encrypt = self.connection.take_outgoing()
+        if self.connection.record_cipher is not None:
+            assert not unchanged, "it would be sent in the clear"
+            return bytes(to_encrypt)
+        if self._cipher is None:
+            return bytes(unchanged)
+        return b"".join(frame(*self._cipher.decrypt(flags, body)) for flags, body in frames_of(unchanged))
+
+
+def frames_of(stream: bytes) -> Iterator[tuple[int, bytes]]:
+    """The flags and the body of each frame."""
+    while stream:
+        body_at = 9 if stream[0] & zmtp.LONG else 2
+        end = body_at + int.from_bytes(stream[1:body_at], "big")
+        yield stream[0] & ~zmtp.LONG, bytes(stream[body_at:end])
+        stream = stream[end:]
+
+
+KINDS = ["no key", "key, calls", "key, chunks"]
+
+
+@pytest.fixture(params=KINDS)
+def session(request: pytest.FixtureRequest) -> Session:
+    return Session(request.param)
+
+
 # --- golden bytes ------------------------------------------------------------------------------------------------
 def test_greeting_and_handshake_follow_zmtp() -> None:
     connection = ZmtpConnection(Null())
@@ -132,13 +198,11 @@ def test_later_zmtp_version_with_other_padding_and_metadata_is_accepted() -> Non
     assert opened(greeting + frame(4, ready)).ready
 
 
-def test_pong_echoes_the_context_bytes_of_the_ping() -> None:
-    connection = opened()
-    assert drain(connection, b"\x04\x0b\x04PING\0\x64abcd") == []
-    assert bytes(connection.outgoing) == b"\x04\x09\x04PONGabcd"
-    connection.outgoing.clear()
-    assert drain(connection, b"\x04\x09\x04PONGabcd" + frame(4, b"\x09SUBSCRIBEx")) == []
-    assert not connection.outgoing
+def test_pong_echoes_the_context_bytes_of_the_ping(session: Session) -> None:
+    assert session.feed(b"\x04\x0b\x04PING\0\x64abcd") == []
+    assert session.sent() == b"\x04\x09\x04PONGabcd"
+    assert session.feed(b"\x04\x09\x04PONGabcd" + frame(4, b"\x09SUBSCRIBEx")) == []
+    assert not session.sent()
 
 
 # --- fragmentation -----------------------------------------------------------------------------------------------
@@ -172,6 +236,20 @@ def test_stream_parses_in_fragments_of_any_size(at_once: int) -> None:
     connection.open(0.0)
     assert drain(connection, STREAM, at_once) == SEEN
     assert bytes(connection.outgoing) == GREETING + OUR_READY + b"\x04\x06\x04PONGc"
+
+
+@pytest.mark.parametrize("at_once", [1, 7, 1000, 100_000])
+def test_traffic_parses_in_fragments_of_any_size(session: Session, at_once: int) -> None:
+    bodies = [item.data if isinstance(item, FirstFrame) else item for item in SEEN]
+    assert session.feed(STREAM.removeprefix(WELCOME), at_once) == bodies
+    assert session.sent() == b"\x04\x06\x04PONGc"
+
+
+@pytest.mark.parametrize("size_bytes", [0, 222, 223, 255, 256, zmtp.JOINED_BYTES_MAX + 1])
+def test_sent_message_is_framed(session: Session, size_bytes: int) -> None:
+    """Encryption adds 33 bytes, and a frame of 256 has a long header."""
+    assert session.connection.send(b"head", bytes(size_bytes))
+    assert session.sent() == frame(1, b"head") + frame(0, bytes(size_bytes))
 
 
 def test_stream_parses_when_split_at_any_byte() -> None:
@@ -238,6 +316,27 @@ def test_invalid_zmtp_raises_error(said: bytes) -> None:
         drain(connection, said)
 
 
+@pytest.mark.parametrize(
+    "said",
+    [
+        frame(4, b""),
+        frame(4, b"\x04PING\0"),
+        frame(4, b"\x04PING\0\0" + bytes(17)),
+        frame(4, b"\x05ERROR\0"),
+        frame(0, bytes(HEADER_BYTES_MAX + zmtp.CIPHER_BYTES_MAX)),
+        frame(1, b"head") + frame(1, b"") * (PARTS_PER_MESSAGE_MAX + 1),
+    ],
+    ids=["nameless", "short PING", "long PING", "ERROR", "long head", "many parts"],
+)
+def test_invalid_traffic_raises_error(session: Session, said: bytes) -> None:
+    with pytest.raises(ZmtpError):
+        session.feed(said)
+
+
+def test_head_of_the_largest_size_is_accepted(session: Session) -> None:
+    assert session.feed(frame(0, bytes(HEADER_BYTES_MAX))) == [bytes(HEADER_BYTES_MAX)]
+
+
 @given(st.binary(max_size=400), st.booleans(), st.integers(1, 100))
 def test_random_bytes_parse_or_raise_zmtp_error(said: bytes, welcomed: bool, at_once: int) -> None:
     connection = opened() if welcomed else ZmtpConnection(Null())
@@ -249,17 +348,18 @@ def test_random_bytes_parse_or_raise_zmtp_error(said: bytes, welcomed: bool, at_
     assert len(connection.room()) > 0 or connection.left
 
 
-def test_peer_that_pings_without_reading_raises_zmtp_error() -> None:
-    connection = opened()
+def test_peer_that_pings_without_reading_raises_zmtp_error(session: Session) -> None:
+    connection = session.connection
     assert connection.send(bytes(UNSENT_BYTES_MAX))
     assert not connection.send(b"x", b"y")
     with pytest.raises(ZmtpError, match="does not read"):
-        drain(connection, b"\x04\x07\x04PING\0\0")
+        session.feed(b"\x04\x07\x04PING\0\0")
 
 
 # --- timeouts and heartbeats -------------------------------------------------------------------------------------
-def test_handshake_times_out() -> None:
-    connection = ZmtpConnection(Null())
+@pytest.mark.parametrize("has_key", [False, True])
+def test_handshake_times_out(has_key: bool) -> None:
+    connection = ZmtpConnection(CurveClient(ClusterKeys(lambda: (bytes(32),))) if has_key else Null())
     connection.open(100.0)
     assert connection.due_s == 100.0 + HANDSHAKE_TIMEOUT_S
     connection.tick(99.9 + HANDSHAKE_TIMEOUT_S)
@@ -267,18 +367,18 @@ def test_handshake_times_out() -> None:
         connection.tick(100.0 + HANDSHAKE_TIMEOUT_S)
 
 
-def test_silent_peer_is_pinged_and_then_times_out() -> None:
-    connection = opened()
+def test_silent_peer_is_pinged_and_then_times_out(session: Session) -> None:
+    connection = session.connection
     connection.received_s = 50.0
     connection.tick(50.0)
-    connection.outgoing.clear()
+    session.sent()
     assert connection.due_s == 50.0 + HEARTBEAT_INTERVAL_S
     connection.tick(49.9 + HEARTBEAT_INTERVAL_S)
-    assert not connection.outgoing
+    assert not session.sent()
     now = 50.0 + HEARTBEAT_INTERVAL_S
     connection.tick(now)
     connection.tick(now)  # sends no second ping
-    assert bytes(connection.outgoing) == PING
+    assert session.sent() == PING
     assert connection.due_s == now + HEARTBEAT_INTERVAL_S
     with pytest.raises(ZmtpError, match="no heartbeat"):
         connection.tick(50.0 + HEARTBEAT_TIMEOUT_S)
@@ -286,16 +386,15 @@ def test_silent_peer_is_pinged_and_then_times_out() -> None:
     connection.tick(50.0 + HEARTBEAT_TIMEOUT_S)
 
 
-def test_heartbeats_are_sent_even_while_the_peer_keeps_sending_data() -> None:
+def test_heartbeats_are_sent_even_while_the_peer_keeps_sending_data(session: Session) -> None:
     """On a slow network, the peer's own PING is queued behind megabytes of data, which also delays our PONG."""
-    connection = opened()
+    connection = session.connection
     said: list[float] = []
     for now in range(60):
         connection.received_s = float(now)
         connection.tick(now)
-        if connection.outgoing:
+        if session.sent():
             said.append(now)
-            connection.outgoing.clear()
     assert said[0] <= HEARTBEAT_INTERVAL_S
     assert {later - earlier for earlier, later in itertools.pairwise(said)} == {HEARTBEAT_INTERVAL_S}
     assert connection.due_s == said[-1] + HEARTBEAT_INTERVAL_S
@@ -324,22 +423,36 @@ def test_custom_security_mechanism_exchanges_its_own_handshake_commands() -> Non
     assert bytes(connection.outgoing[zmtp.GREETING_BYTES :]) == b"\x04\x04\x03ASK\x04\x08\x05GUESS12\x04\x07\x05GUESS3"
 
 
-def test_quiet_mode_pings_rarely_but_detects_a_dead_peer_on_next_use() -> None:
-    connection = opened()
+def test_quiet_mode_pings_rarely_but_detects_a_dead_peer_on_next_use(session: Session) -> None:
+    connection = session.connection
     connection.is_quiet, connection.received_s = True, 50.0
-    connection.outgoing.clear()
+    session.sent()
     connection.tick(49.0 + QUIET_HEARTBEAT_INTERVAL_S)
-    assert not connection.outgoing
+    assert not session.sent()
     connection.probe(60.0)
-    assert connection.outgoing.startswith(PING[:-2])
+    assert session.sent().startswith(PING[:-2])
     with pytest.raises(ZmtpError, match="no heartbeat"):
         connection.tick(60.0 + HEARTBEAT_TIMEOUT_S)
 
 
-def test_peer_without_quiet_mode_support_gets_the_normal_heartbeat_interval() -> None:
-    connection = opened()
+def test_peer_without_quiet_mode_support_gets_the_normal_heartbeat_interval(session: Session) -> None:
+    connection = session.connection
     connection.is_quiet = True
-    Receiver(connection).feed(PING)
+    session.feed(PING)
     connection.received_s = 50.0
     connection.tick(50.0)
     assert connection.due_s == 50.0 + HEARTBEAT_INTERVAL_S
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_quiet_connection_announces_itself_and_its_peer_stops_pinging(kind: str) -> None:
+    quiet_ping = Session(kind, is_quiet=True).sent()
+    assert quiet_ping.startswith(PING[:-2])
+
+    peer = Session(kind)
+    peer.feed(quiet_ping)
+    assert peer.sent() == frame(4, b"\x04PONG")
+    peer.connection.tick(QUIET_HEARTBEAT_TIMEOUT_S - 1)
+    assert not peer.sent()
+    with pytest.raises(ZmtpError, match="no heartbeat"):
+        peer.connection.tick(QUIET_HEARTBEAT_TIMEOUT_S)

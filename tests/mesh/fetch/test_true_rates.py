@@ -126,8 +126,9 @@ def test_probe_that_a_fetch_gets_in_the_way_of_lowers_no_bandwidth(holders):
     async def main():
         async with probing_reader(50, peers([50, 50])) as reader:
             await asyncio.sleep(100)
-            while len(reader.links.busy_sources) != holders:
-                await reader.links.wait_for_read()
+            async with asyncio.timeout(600):
+                while len(reader.links.busy_sources) != holders:
+                    await reader.links.wait_for_read()
 
             await reader.fetch("ab")
             assert reader.wrong_decisions() == []
