@@ -82,7 +82,7 @@ class LinkProbe:
         self._retry_at: dict[str, float] = {}
         self._link_due_at = -math.inf
         self._link_peers = 0
-        """How many peers the last probe of this node's link could use."""
+        """The fewest measured peers since the last probe of this node's link. A further one may raise its rate."""
 
     async def run(self) -> None:
         """Probe one peer after the other. Never returns."""
@@ -92,7 +92,8 @@ class LinkProbe:
                 continue
 
             remote = self._remote_peers()
-            if len(remote) > 1 and (len(remote) > self._link_peers or time.monotonic() >= self._link_due_at):
+            self._link_peers = min(self._link_peers, len(remote))
+            if self._is_link_due(len(remote)):
                 await self._probe_link(remote)
                 self._link_peers = len(remote)
                 self._link_due_at = max(time.monotonic(), self._rates.next_probe_at) + OLD_S
@@ -183,15 +184,26 @@ class LinkProbe:
 
         return random.sample(peers, min(len(peers), PLAN_HOLDERS_MAX))
 
+    def _is_link_due(self, peers: int) -> bool:
+        """Paths in doubt go first, but only for a while: where loads are refused, some always are."""
+        now = time.monotonic()
+        has_doubts = any(self._rates.is_doubted(self._path(peer), now) for peer in self._peers())
+        due_at = self._link_due_at + (OLD_S if has_doubts else 0.0)
+        return peers > 1 and (peers > self._link_peers or now >= due_at)
+
     async def _probe_link(self, peers: Sequence[tuple[Member, float]]) -> None:
         """Read from twice as many of these peers each time, until they slow each other down."""
         count = 1
         while count < len(peers):
             count = min(2 * count, len(peers))
-            rate = max([await self._read_together(peers[:count]) for _ in range(2)])
+            full_below = LINK_FULL_SHARE * sum(alone for _, alone in peers[:count])
+            rate = await self._read_together(peers[:count])
+            if rate < full_below:  # that may have been a stall
+                rate = max(rate, await self._read_together(peers[:count]))
+
             if not rate:
                 return
-            if rate < LINK_FULL_SHARE * sum(alone for _, alone in peers[:count]):
+            if rate < full_below:
                 break
 
         self._rates.confirm_link(rate, time.monotonic())
