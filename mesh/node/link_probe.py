@@ -131,7 +131,8 @@ class LinkProbe:
     async def _probe(self, peer: Member) -> None:
         """The fastest read counts: a connection's set-up, a stall and other traffic only make a read slower."""
         path = self._path(peer)
-        expected = self._rates.bytes_per_s(path, time.monotonic()) or 0.0
+        began_s = time.monotonic()
+        expected = self._rates.bytes_per_s(path, began_s) or 0.0
         query = ProbeQuery(RATE_SAMPLE_BYTES_MIN, 0, expected)
         lanes = lane_count()
 
@@ -164,7 +165,7 @@ class LinkProbe:
                 full_reads += 1
             query = ProbeQuery(size_bytes, lanes, rates[-1])
 
-        if not self._is_wanted():  # a fetch has begun meanwhile, and has taken its share of the link
+        if self._rates.is_link_used_since(began_s):
             return
 
         rate = max(rates[-2:])
@@ -218,8 +219,9 @@ class LinkProbe:
                 return 0.0
             offers.append(offer)
 
+        began_s = time.monotonic()
         times_s = await self._read(offers)
-        if times_s is None or math.inf in times_s or not self._is_wanted():
+        if times_s is None or math.inf in times_s or self._rates.is_link_used_since(began_s):
             return 0.0
         return _joint_rate([offer.size_bytes for offer in offers], times_s, [rate for _, rate in peers])
 
