@@ -131,6 +131,23 @@ def test_call_reconnects_if_the_idle_connection_is_near_its_heartbeat_timeout(ac
     asyncio.run(main())
 
 
+def test_output_of_a_closed_connection_is_dropped(access) -> None:
+    """A connection may be closed between the queueing of a message and its flush."""
+
+    async def main() -> None:
+        async with transport(access=access) as caller, transport(access=access) as peer:
+            await caller.call(peer.address, b"", timeout_s=LONG_S)
+            pool = caller._caller._pool
+            (link,) = pool
+            assert link.zmtp.send(b"late")
+            pool.close(link)
+
+            pool.flush(link)
+            assert await caller.call(peer.address, b"again", timeout_s=LONG_S) == b"again"
+
+    asyncio.run(main())
+
+
 def test_response_that_arrives_while_the_event_loop_is_blocked_does_not_time_out() -> None:
     def serve(peer: zmq.Socket[bytes], rest_s: float = 0.0) -> None:
         identity, header, request = peer.recv_multipart()

@@ -118,6 +118,28 @@ def test_event_loop_sends_small_messages_and_sender_thread_sends_large_ones(monk
     asyncio.run(main())
 
 
+@pytest.mark.skipif(zmq_sending.SEND is None, reason="only the compiled send can wait")
+def test_event_loop_never_waits_for_a_full_socket(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop_waits_ms: list[int] = []
+    compiled_send = zmq_sending.SEND
+
+    def send(fd: int, buffers: object, call_bytes: int, wake_fd: int, wait_ms: int) -> int:
+        if not in_thread():
+            loop_waits_ms.append(wait_ms)
+        return compiled_send(fd, buffers, call_bytes, wake_fd, wait_ms)
+
+    monkeypatch.setattr(zmq_sending, "SEND", send)
+
+    async def main() -> None:
+        async with SenderWithOutboxes() as made:
+            outbox, reading = made.connect()
+            made.sender.send(outbox, [bytes(DIRECT_SEND_BYTES_MAX)])
+            assert len(await receive(reading, DIRECT_SEND_BYTES_MAX)) == DIRECT_SEND_BYTES_MAX
+
+    asyncio.run(main())
+    assert set(loop_waits_ms) == {0}
+
+
 def test_blocked_send_waits_for_writable_socket(monkeypatch: pytest.MonkeyPatch) -> None:
     refused: list[bool] = []
 
@@ -343,8 +365,7 @@ def test_nothing_is_sent_after_an_error_in_mid_frame(who: str, monkeypatch: pyte
             made.sender.send(outbox, [bytes(LARGE if who == "thread" else 10)])
             await wait_until_async(lambda: failed.is_set() and not outbox.in_thread, LONG_S, "it has failed")
             made.sender.send(outbox, [b"the next frame"])
-            if await receive(reading, 7) != b"half of" or b"next" in await receive(reading, 14):
-                pytest.fail("the next frame was said as if all before it had been")
+            assert await receive(reading, 100) == b"half of", "the connection ends at the gap"
 
     asyncio.run(main())
 

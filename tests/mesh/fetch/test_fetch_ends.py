@@ -335,3 +335,25 @@ def test_progress_is_reported_per_chunk_only_on_demand(agents: LocalAgents, monk
     with agents.mesh("r").get(SPACE, chain, deadline_s=20) as hit:
         assert hit.count == 6
     assert len(reports) == 2, "the first that lands, and the end"
+
+
+def test_waiter_that_leaves_gives_up_its_leases_on_the_chunks_that_have_arrived(agents) -> None:
+    """Otherwise those behind a gap could not be evicted for as long as the caller holds its hit."""
+    keys = SPACE.chain(list(range(3 * SPACE.chunk_tokens)))
+    agent = reader(agents, {"a": keys})
+    owner = object()
+
+    async def fetch_and_leave() -> list[int]:
+        agent.store.add_owner(owner)
+        flights = agent.fetcher.fetch(owner, keys, fetch_request(SPACE)).values()
+        assert [await ended(flight) for flight in flights] == [None] * 3
+
+        leases = [agent.store.lease_count(owner)]
+        for flight in flights:
+            agent.fetcher.flights.leave(owner, flight)
+        leases.append(agent.store.lease_count(owner))
+
+        agent.store.drop_owner(owner)
+        return leases
+
+    assert agents.run(fetch_and_leave()) == [3, 0]

@@ -286,3 +286,22 @@ def test_lasting_change_of_bandwidth_reaches_the_rate_that_routers_use(new_bytes
     read(rates, new_bytes_per_s, start=read(rates, 1e8, start=1.0))
 
     assert rates.bytes_per_s(A, 2 * RATE_STALE_S) == pytest.approx(new_bytes_per_s, rel=0.1)
+
+
+def test_one_stall_does_not_replace_the_average_on_a_host_that_has_been_up_for_long() -> None:
+    rates = Rates()
+    end = read(rates, 1e8, start=86_400.0)
+    end = read(rates, 5e6, start=end, chunks=1)
+
+    assert rates.bytes_per_s(A, end + 2 * RATE_LAPSE_S) == pytest.approx(1e8)
+    assert rates.bytes_per_s(A, end) > 1e7
+
+
+def test_probe_keeps_the_open_reads_and_the_counters_of_its_path() -> None:
+    rates = Rates()
+    end = read(rates, 1e8, start=1.0)
+    rates.began(A, end)
+    rates.confirm(A, 2e8, end + 0.001)
+
+    [row] = rates.document(end + 0.001)
+    assert (row["bytes_per_s"], row["reads"], row["bytes"]) == (2e8, 1, 16 * MIB)
