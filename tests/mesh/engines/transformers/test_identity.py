@@ -133,7 +133,7 @@ def test_explicit_revision_covers_weights_but_not_settings() -> None:
     assert names[1] == names[2]
     for change in ("a number of a module", "the frequencies of RoPE", "the configuration"):
         changed = make_llama()
-        CHANGES[change](changed)
+        CHANGES[change](changed, 0)
         assert engine_of(mesh, changed, revision="v1").space != names[1], change
 
 
