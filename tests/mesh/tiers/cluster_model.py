@@ -415,7 +415,7 @@ class Cluster(RuleBasedStateMachine):
         counted = sum(row.held_bytes for row in agent.tenants.largest())
         assert counted == agent.store.stats().chunk_bytes, "the tenants' bytes do not add up"
 
-    def _evicting(self, agent, chunk):
+    def _evicting(self, agent, chunk, _key):
         order = agent.store.order
         # A chunk that only passes through memory, to or from a disk, is evicted first. The disk applies its own quotas.
         is_passing = chunk.is_transient and order.is_demoted(chunk)
