@@ -59,10 +59,12 @@ def _from_blocks(role: Any, blocks: list[Message]) -> list[Message]:
     results: list[Message] = []
     message: Message = {"role": role}
     parts: list[Message] = []
+    thoughts: list[str] = []
     for block in blocks:
         match block.get("type"):
             case "thinking" if block.get("thinking") is not None:
-                message["reasoning"] = message.get("reasoning", "") + str(block["thinking"])
+                message.setdefault("reasoning", "")  # a template may show the fields in their order
+                thoughts.append(str(block["thinking"]))
             case "tool_use":
                 call = tool_call(block.get("id"), block.get("name"), json.dumps(block.get("input") or {}))
                 message.setdefault("tool_calls", []).append(call)
@@ -75,6 +77,8 @@ def _from_blocks(role: Any, blocks: list[Message]) -> list[Message]:
             case _ if is_media(block):
                 parts.append(block)
 
+    if thoughts:
+        message["reasoning"] = "".join(thoughts)
     if parts:
         is_one_text = len(parts) == 1 and not is_media(parts[0])
         message["content"] = parts[0]["text"] if is_one_text else parts

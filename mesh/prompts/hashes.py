@@ -33,6 +33,8 @@ from kvmesh.prompts.content import (
 BLOCK_BYTES: Final = 1024
 """Roughly one chunk of text. A shorter prompt is not hashed: it cannot hit the cache, and is tokenized quickly."""
 HASH_BYTES: Final = 12
+TEXT_BYTES_MAX: Final = 16 << 20
+"""About four million tokens. The rest of a longer text gets one hash, and a router does not look such a prompt up."""
 
 _sorted: Final = msgspec.json.Encoder(order="sorted")
 
@@ -78,9 +80,12 @@ class _Chain:
 
     def add_blocks(self, text: bytes | memoryview) -> None:
         view = memoryview(text)
-        for start in range(0, len(view), BLOCK_BYTES):
-            block = view[start : start + BLOCK_BYTES]
+        start = 0
+        while start < len(view):
+            is_beyond = self.size_bytes > TEXT_BYTES_MAX
+            block = view[start:] if is_beyond else view[start : start + BLOCK_BYTES]
             self.add(block, len(block))
+            start += len(block)
 
 
 def hashes_of(request: Body, scope: bytes, key: bytes = b"") -> PromptHashes | None:

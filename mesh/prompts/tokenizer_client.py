@@ -11,6 +11,7 @@ import aiohttp
 
 from kvmesh.loop_lag import timeout_without_lag
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan, is_missing_route
+from kvmesh.prompts.upload import upload_of
 from kvmesh.prompts.vllm_release import VERSION, Release, release_in
 from kvmesh.transport.bounded import BoundedDict
 
@@ -84,7 +85,7 @@ class TokenizerClient:
 
         headers = {**headers, "Content-Type": "application/json"}
         timeout = self._timeout(len(body))
-        async with timeout, self._session.post(url, data=body, headers=headers, **self._options) as response:
+        async with timeout, self._session.post(url, data=upload_of(body), headers=headers, **self._options) as response:
             data = await response.read()
             if is_missing_route(response.status, data):
                 self._note_missing(url_with_key if response.status == 403 else url, now)

@@ -1,7 +1,7 @@
 """Reads request bodies, with a size limit per body and a memory budget for all of them. Runs on the event loop.
 
 A body stays in memory until its response begins, and takes about three times its size while it is tokenized. Bytes
-count when they arrive, so a client cannot reserve memory by announcing a length.
+count when they arrive, so a client cannot reserve memory by announcing a length. Decompressed bytes count as well.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class BodyMemory:
         """The 413 response if a body of this size could never be accepted, else None."""
         if (size_bytes or 0) <= self.body_bytes_max:
             return None
-        return _closing(refusal(413, f"the request body exceeds {self.body_bytes_max} bytes"))
+        return _closing(refusal(413, f"the request body exceeds {self.body_bytes_max} bytes", is_public=True))
 
     async def expect(self, request: web.Request) -> web.Response | None:
         """Handle ``Expect: 100-continue``, so that an oversized body is refused before it is sent."""
@@ -71,7 +71,7 @@ class Body:
         bytes_max = memory.bytes_max // 2 if self._size_bytes > LARGE_BYTES_MIN else memory.bytes_max
         if memory.used_bytes > bytes_max:
             why = "the router has no memory for more request bodies (--body-memory): try again later"
-            return _closing(refusal(503, why, retry_after_s=1))
+            return _closing(refusal(503, why, retry_after_s=1, is_public=True))
         return None
 
     def release(self) -> None:
@@ -95,7 +95,8 @@ class Body:
                     async with asyncio.timeout(SILENCE_S_MAX):
                         piece = await content.readany()
             except TimeoutError:
-                return _closing(refusal(408, f"the rest of the request body did not arrive within {SILENCE_S_MAX:g} s"))
+                why = f"the rest of the request body did not arrive within {SILENCE_S_MAX:g} s"
+                return _closing(refusal(408, why, is_public=True))
 
             refused = self.grow(len(piece))
             if refused is not None:

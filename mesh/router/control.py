@@ -22,9 +22,11 @@ import msgspec
 from aiohttp import hdrs, web
 from yarl import URL
 
+from kvmesh.prompts.upload import upload_of
+from kvmesh.router.api_keys import key_in
 from kvmesh.router.engine import Engine
 from kvmesh.router.headers import passed, to_engine
-from kvmesh.router.pool import KEY_HEADERS, EnginePool
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.refusal import error_text, refusal
 
 NODE_HEADER: Final = "x-kvmesh-node"
@@ -84,6 +86,13 @@ class Control:
 
     async def call(self, call: Call, engines: Sequence[Engine]) -> web.Response:
         """Forward `call` to its targets among `engines` (not empty), and return the response for the client."""
+        is_allowed = await self._engines.allows(key_in(call.headers))
+        response = await self._call(call, engines)
+        if not is_allowed:
+            response.headers.popall(NODE_HEADER, None)
+        return response
+
+    async def _call(self, call: Call, engines: Sequence[Engine]) -> web.Response:
         targets = self._targets(call, engines)
         if isinstance(targets, web.Response):
             return targets
@@ -134,7 +143,7 @@ class Control:
         headers = to_engine(call.headers)
         try:
             async with self._session.request(
-                call.method, url, data=call.body or None, headers=headers, allow_redirects=False
+                call.method, url, data=upload_of(call.body), headers=headers, allow_redirects=False
             ) as answer:
                 response = web.Response(body=await answer.read(), status=answer.status, headers=passed(answer.headers))
         except (aiohttp.ClientError, TimeoutError) as error:
@@ -143,8 +152,7 @@ class Control:
         if answer.ok and call.path not in QUESTIONS and call.method != hdrs.METH_OPTIONS:
             for rank in self._engines.ranks_of(engine):
                 rank.state.slept(time.monotonic(), is_released=_RELEASES.get(call.path))
-            key = {name: value for name, value in call.headers.items() if name.lower() in KEY_HEADERS}
-            await self._engines.check_now(engine, key)  # the next request must see the change
+            await self._engines.check_now(engine, key_in(call.headers))  # the next request must see the change
         return response
 
 

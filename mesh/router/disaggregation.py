@@ -50,23 +50,14 @@ log = logging.getLogger(__name__)
 _fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
-def without_handover(body: bytes, *, has_roles: bool) -> bytes:
-    """Strip client-supplied handover parameters from a request body.
+def without_handover(params: Fields, *, has_roles: bool) -> Fields:
+    """A client's ``kv_transfer_params`` without the parameters of a handover.
 
     vLLM's own ``do_remote_*`` and ``remote_*`` fields are stripped only if engines have prefill/decode roles
     (`has_roles`). Otherwise a proxy in front of the router may be using them for another connector.
     """
-    try:
-        fields: Fields = _fields.decode(body)
-        params = _params(fields)
-    except _INVALID:
-        return body
-
     removed = (FIELD, "do_remote_", "remote_") if has_roles else (FIELD,)
-    kept = {name: value for name, value in params.items() if not name.startswith(removed)}
-    if len(kept) == len(params):
-        return body
-    return msgspec.json.encode(fields | {PARAMS: kept})
+    return {name: value for name, value in params.items() if not name.startswith(removed)}
 
 
 class DisaggregatedRequest:

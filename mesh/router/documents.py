@@ -7,17 +7,20 @@
 
 The router remembers the prefixes that it has sent as hashes of their texts, so this needs no tokens. It picks the
 document order that matches the longest remembered prefix; the remaining documents keep their relative order. So each
-turn of a conversation gets its documents in the same order as the previous turn. No I/O."""
+turn of a conversation gets its documents in the same order as the previous turn. Runs on the event loop."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import json
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvmesh.prompts.json_shape import may_be_object
+from kvmesh.router.request_body import NOT_STANDARD, RequestBody
 from kvmesh.transport.bounded import BoundedDict
 
 MARK: Final = "order"
@@ -27,7 +30,7 @@ PREFIXES_MAX: Final = 500_000
 MOVABLE_MAX: Final = 256
 """The most documents that are reordered. A request that marks more keeps its original order."""
 STEPS_MAX: Final = 2_000
-"""The search budget: the most prefix lookups to follow for one request."""
+"""The search budget: the most prefix lookups for one request, beside one for each of its pieces."""
 HEAD_FIELDS: Final = ("model", "cache_salt", "tools", "system", "instructions")
 """The request fields that precede the messages in the prefix."""
 
@@ -40,69 +43,97 @@ class _Piece(NamedTuple):
     """Pieces with the same number may be reordered among themselves. -1: the piece is fixed."""
 
 
+class Arranged(NamedTuple):
+    """A request with its documents in their new order."""
+
+    text: bytes
+    order: list[int]
+    """Their original indexes. Empty beyond `MOVABLE_MAX`: their header would be too long for clients."""
+    prefixes: list[bytes]
+    """For `DocumentOrders.remember`."""
+
+
 class DocumentOrders:
     """The prefixes of the requests that one router has sent."""
 
     def __init__(self) -> None:
         self._sent: BoundedDict[bytes, None] = BoundedDict(PREFIXES_MAX)
-        self._steps = 0
-        self._groups: dict[int, list[int]] = {}
-        """For the request being arranged: the indexes of each group's pieces."""
 
-    def arrange(self, body: bytes) -> tuple[bytes, list[int]] | None:
-        """Return the body with its documents reordered, and their original indexes in the new order.
-
-        Returns None if no document is marked as movable. With more than `MOVABLE_MAX` documents the index list is
-        empty, because the response header that carries it would be too long for clients.
-        """
-        if b'"order"' not in body:
+    async def arrange(self, body: RequestBody) -> Arranged | None:
+        """Reorder the documents of a request. None if no document is marked as movable, or if the body is invalid."""
+        if body.excess or b'"order"' not in body.text or not may_be_object(body.text):
             return None
 
         try:
-            return self._arrange(msgspec.json.decode(body))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            return None  # let the engine report the invalid body
+            return await self._arrange(body)
+        except (ValueError, RecursionError):
+            return None
 
-    # --- internals -------------------------------------------------------------------------------------------------
-    def _arrange(self, request: Any) -> tuple[bytes, list[int]] | None:
+    def remember(self, prefixes: Iterable[bytes]) -> None:
+        """Let later requests follow the order of this one."""
+        for prefix in prefixes:
+            self._sent.put(prefix, None)
+
+    async def _arrange(self, body: RequestBody) -> Arranged | None:
+        encode: Callable[[Any], bytes] = msgspec.json.encode
+        try:
+            request = msgspec.json.decode(body.text)
+        except NOT_STANDARD:
+            request = await body.parse_leniently()
+            encode = _encode_leniently
+
         messages = _messages(request)
         marked = [list(filter(_is_marked, _parts(message))) for message in messages]
         if not any(marked):
             return None
 
+        await body.pause()
         pieces = _pieces(messages, marked)
         head = _digest([request.get(name) for name in HEAD_FIELDS])
-        order = self._best_order(head, pieces)
 
+        await body.pause()
+        order, prefixes = _Search(self._sent, pieces).best_order(head)
         documents = [part for parts in marked for part in parts]
         _place(messages, marked, (documents[index] for index in order))
-        return msgspec.json.encode(request), order if len(order) <= MOVABLE_MAX else []
 
-    def _best_order(self, head: bytes, pieces: Sequence[_Piece]) -> list[int]:
-        """The indexes of a request's documents in the best order, whose prefixes are then remembered."""
-        self._steps = 0
-        self._groups = {}
+        await body.pause()
+        return Arranged(encode(request), order if len(order) <= MOVABLE_MAX else [], prefixes)
+
+
+class _Search:
+    """Finds the order of one request's documents. `sent`: the remembered prefixes."""
+
+    def __init__(self, sent: Container[bytes], pieces: Sequence[_Piece]) -> None:
+        self._sent = sent
+        self._pieces = pieces
+        self._steps_left = STEPS_MAX + len(pieces)
+        self._groups: dict[int, list[int]] = {}
+        """The indexes of each group's pieces."""
         for index, piece in enumerate(pieces):
             if piece.group >= 0:
                 self._groups.setdefault(piece.group, []).append(index)
+
+    def best_order(self, head: bytes) -> tuple[list[int], list[bytes]]:
+        """The indexes of the documents in the best order, and the request's prefixes in that order."""
         document_of = {index: number for number, index in enumerate(chain.from_iterable(self._groups.values()))}
 
         first: tuple[int, ...] = ()
         if len(document_of) <= MOVABLE_MAX:
-            _, first = self._longest(head, pieces, 0, frozenset())
-        return [document_of[index] for index in self._remember(head, pieces, first)]
+            _, first = self._longest(head, 0, frozenset())
 
-    def _longest(
-        self, path: bytes, pieces: Sequence[_Piece], position: int, used: frozenset[int]
-    ) -> tuple[int, tuple[int, ...]]:
+        indexes, prefixes = self._complete(head, first)
+        return [document_of[index] for index in indexes], prefixes
+
+    def _longest(self, path: bytes, position: int, used: frozenset[int]) -> tuple[int, tuple[int, ...]]:
         """Search for the longest remembered continuation of the prefix with hash `path`, starting at `position`.
 
         Returns its length in pieces, and the indexes of its movable pieces in order. `used`: pieces already placed.
         """
+        pieces = self._pieces
         first = position
         while position < len(pieces) and pieces[position].group < 0:
             path = _digest_of(path, pieces[position].digest)
-            if path not in self._sent:
+            if not self._follows(path):
                 return position - first, ()
             position += 1
 
@@ -110,33 +141,40 @@ class DocumentOrders:
         if position == len(pieces):
             return best
 
+        tried = set()  # equal documents would be tried in every permutation
         for index in self._groups[pieces[position].group]:
-            if index in used:
+            digest = pieces[index].digest
+            if index in used or digest in tried:
                 continue
-            self._steps += 1
-            longer = _digest_of(path, pieces[index].digest)
-            if longer in self._sent and self._steps < STEPS_MAX:
-                length, more = self._longest(longer, pieces, position + 1, used | {index})
+
+            tried.add(digest)
+            longer = _digest_of(path, digest)
+            if self._follows(longer):
+                length, more = self._longest(longer, position + 1, used | {index})
                 if position - first + 1 + length > best[0]:
                     best = position - first + 1 + length, (index, *more)
         return best
 
-    def _remember(self, path: bytes, pieces: Sequence[_Piece], first: Sequence[int]) -> list[int]:
-        """Remember the prefixes of a request, whose movable pieces begin with those of `first`. Returns the indexes of
-        all movable pieces, in their order."""
+    def _follows(self, prefix: bytes) -> bool:
+        self._steps_left -= 1
+        return self._steps_left > 0 and prefix in self._sent
+
+    def _complete(self, path: bytes, first: Sequence[int]) -> tuple[list[int], list[bytes]]:
+        """The indexes of all movable pieces, which begin with those of `first`, and the prefixes in that order."""
         order: list[int] = []
+        prefixes = []
         chosen = set(first)
         rest = (index for index in chain.from_iterable(self._groups.values()) if index not in chosen)
         movable = chain(first, rest)
 
-        for position, piece in enumerate(pieces):
+        for position, piece in enumerate(self._pieces):
             index = position
             if piece.group >= 0:
                 index = next(movable)
                 order.append(index)
-            path = _digest_of(path, pieces[index].digest)
-            self._sent.put(path, None)
-        return order
+            path = _digest_of(path, self._pieces[index].digest)
+            prefixes.append(path)
+        return order, prefixes
 
 
 def _pieces(messages: Sequence[Any], marked: Sequence[list[Any]]) -> list[_Piece]:
@@ -185,8 +223,17 @@ def _is_marked(part: Any) -> bool:
     return isinstance(part, dict) and part.get(MARK) == ANY
 
 
+def _encode_leniently(value: Any) -> bytes:
+    """This keeps what only Python's parser accepts. msgspec would write ``NaN`` as null."""
+    return json.dumps(value).encode()
+
+
 def _digest(value: Any) -> bytes:
-    return blake2b(msgspec.json.encode(value), digest_size=16).digest()
+    try:
+        text = msgspec.json.encode(value)
+    except UnicodeEncodeError:
+        text = _encode_leniently(value)
+    return blake2b(text, digest_size=16).digest()
 
 
 def _digest_of(path: bytes, piece: bytes) -> bytes:

@@ -31,6 +31,8 @@ class Exchange:
     def __init__(self) -> None:
         self.headers: dict[str, str] = {}
         self.body = bytearray()
+        self.changed_body: bytes | None = None
+        """What the engine gets in place of `body`, if the router has removed fields."""
         self.subset: Collection[str] | None = None
         """The engines that the request may go to, as ``IP:PORT``. None: any."""
         self.model = ""
@@ -138,17 +140,19 @@ def add_addresses(decision: Decision, answer: Any, *, has_rank: bool) -> None:
 
 
 def add_tag(exchange: Exchange, decision: Decision, answers: list[Any]) -> None:
-    """Add the request's tag through the mutations in `answers`. A sidecar sends the same request to the prefill engine,
-    so a disaggregated request is tagged only if both engines use the same tag header."""
-    tag_header = decision.engine.tag_header
-    if decision.prefill is not None and decision.prefill.engine.tag_header != tag_header:
-        return
-
+    """Add the request's tag and changed body through the mutations in `answers`. A sidecar sends the same request to
+    the prefill engine, so a disaggregated request is tagged only if both engines use the same tag header."""
     path = exchange.headers.get(":path", "").partition("?")[0]
     original = bytes(exchange.body)
-    headers, body = tagged(tag_header, decision.tag, path, exchange.headers, original)
-    if decision.engine.needs_rank:
-        body = with_rank(path, body, decision.engine.rank)
+    body = exchange.changed_body or original
+
+    headers: dict[str, str] = {}
+    tag_header = decision.engine.tag_header
+    if decision.prefill is None or decision.prefill.engine.tag_header == tag_header:
+        headers, body = tagged(tag_header, decision.tag, path, exchange.headers, body)
+        if decision.engine.needs_rank:
+            body = with_rank(path, body, decision.engine.rank)
+
     if body is not original:
         _replace_body(answers, body, is_buffered=exchange.is_buffered)
         if "content-length" in exchange.headers:

@@ -4,7 +4,7 @@ loop."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import aiohttp
@@ -12,6 +12,7 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from kvmesh.prompts.body import PATHS
+from kvmesh.prompts.upload import upload_of
 from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.router.control import NODE_HEADER
 from kvmesh.router.decision import Decision
@@ -74,7 +75,7 @@ async def send(
     answer = await session.request(
         request.method,
         URL(engine.url + request.rel_url.raw_path_qs, encoded=True),
-        data=body or None,
+        data=upload_of(body),
         headers=headers,
         allow_redirects=False,
     )
@@ -85,22 +86,9 @@ async def send(
         raise
 
 
-async def pass_on(
-    request: web.Request, begun: BegunResponse, attempt: Attempt, order: Sequence[int], may_move: Callable[[], bool]
-) -> web.StreamResponse:
-    """Stream the engine's response to the client.
-
-    `order`: the new order of the request's documents.
-    `may_move`: see `Attempt.watched`. The response has already begun, so any retry is up to the client. Therefore
-        it is not aborted for an outage, which may heal.
-    """
-    answer, data, decision, usage = begun
-    headers = from_engine(answer.headers, decision.engine.url)
-    if usage is not None:
-        headers.popall(hdrs.CONTENT_LENGTH, None)
-
-    headers[NODE_HEADER] = decision.engine.node
-    headers["x-kvmesh-reason"] = decision.reason
+def routing_headers(request: web.Request, decision: Decision, order: Sequence[int]) -> dict[str, str]:
+    """The headers that tell a client where its request went, and why. `order`: the new order of its documents."""
+    headers = {NODE_HEADER: decision.engine.node, "x-kvmesh-reason": decision.reason}
     if decision.expected_s is not None:
         headers["x-kvmesh-expected-ttft-s"] = f"{decision.expected_s:.4f}"
     if decision.prefill is not None:
@@ -109,6 +97,26 @@ async def pass_on(
         headers["x-kvmesh-rank"] = request.headers.get(RANK, str(decision.engine.rank))
     if order:
         headers["x-kvmesh-order"] = ",".join(map(str, order))
+    return headers
+
+
+async def pass_on(
+    request: web.Request,
+    begun: BegunResponse,
+    attempt: Attempt,
+    own_headers: Mapping[str, str],
+    may_move: Callable[[], bool],
+) -> web.StreamResponse:
+    """Stream the engine's response to the client, with `own_headers`.
+
+    `may_move`: see `Attempt.watched`. The response has already begun, so any retry is up to the client. Therefore
+        it is not aborted for an outage, which may heal.
+    """
+    answer, data, decision, usage = begun
+    headers = from_engine(answer.headers, decision.engine.url)
+    headers.update(own_headers)
+    if usage is not None:
+        headers.popall(hdrs.CONTENT_LENGTH, None)
 
     response = web.StreamResponse(status=answer.status, reason=answer.reason, headers=headers)
     async with answer:

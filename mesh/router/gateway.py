@@ -36,12 +36,14 @@ from grpc_health.v1 import health_pb2 as health
 
 from kvmesh.node.addresses import bind_address, join_host_port
 from kvmesh.router import stored_responses
+from kvmesh.router.api_keys import key_in
 from kvmesh.router.bodies import BODY_BYTES_MAX, Body
 from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, control_path
 from kvmesh.router.decision import Decision
 from kvmesh.router.engine import Engine
 from kvmesh.router.exchange import Exchange, add_addresses, add_tag, read_headers, respond, set_headers
 from kvmesh.router.headers import RANK
+from kvmesh.router.refusal import hide_details
 from kvmesh.router.response_reader import FAILED
 from kvmesh.router.server import Proxy
 from kvmesh.router.statistics import LOGGED_CHARS_MAX
@@ -97,8 +99,10 @@ class EndpointPicker:
                     return
 
                 if exchange.is_complete:
-                    selected = await self._select(exchange)
+                    selected = await self._select(exchange, share)
                     if isinstance(selected, web.Response):
+                        if not self._proxy.engines.keys.allow(key_in(exchange.headers)):
+                            hide_details(selected)
                         yield respond(exchange, selected)
                         return
 
@@ -130,7 +134,7 @@ class EndpointPicker:
             return refused
         return share.grow(new_bytes)
 
-    async def _select(self, exchange: Exchange) -> Decision | web.Response:
+    async def _select(self, exchange: Exchange, share: Body) -> Decision | web.Response:
         target = exchange.headers.get(":path", "")
         body = bytes(exchange.body)
         allowed = [engine for engine in self._proxy.engines.servers() if _is_ready(engine, exchange.subset)]
@@ -140,7 +144,15 @@ class EndpointPicker:
             call = Call(exchange.headers.get(":method", "POST"), target, headers, body)
             return await self._proxy.control.call(call, allowed)
 
-        request = await self._proxy.read(target, body, exchange.headers, exchange.record)
+        prepared = await self._proxy.intake.prepare(
+            target, body, exchange.headers, exchange.record, share, reorders=False
+        )
+        if isinstance(prepared, web.Response):
+            return prepared
+
+        request = prepared.prompt
+        if prepared.body is not body:
+            exchange.changed_body = prepared.body
         if not exchange.has_body:
             request = request._replace(is_inference=True)
         exchange.model = request.model[:LOGGED_CHARS_MAX]
@@ -194,6 +206,12 @@ class EndpointPicker:
         if status in FAILED:
             self._proxy.engines.check_soon()
 
+        method = exchange.headers.get(":method", "")
+        path = exchange.headers.get(":path", "").partition("?")[0]
+        keys = self._proxy.engines.keys
+        if not keys.note(key_in(exchange.headers), method, path, status, wants_key=decision.engine.wants_key):
+            return
+
         set_headers(answer.header_mutation, {NODE_HEADER: decision.engine.node, "x-kvmesh-reason": decision.reason})
         if decision.prefill is not None:
             set_headers(answer.header_mutation, {"x-kvmesh-prefill-node": decision.prefill.engine.node})
@@ -205,6 +223,7 @@ def _route(exchange: Exchange, decision: Decision, answers: list[Any], running: 
     add_addresses(decision, answers[0], has_rank=RANK in exchange.headers)
     add_tag(exchange, decision, answers)
     exchange.body.clear()
+    exchange.changed_body = None
 
 
 def _is_ready(engine: Engine, subset: Collection[str] | None = None) -> bool:

@@ -51,6 +51,11 @@ class KnownModels:
             return True
         return any(name in load.serves or name in load.base_models for load in self._loads())
 
+    def has_several(self) -> bool:
+        """Whether engines differ in their base models. The names of one engine are aliases of one model."""
+        listed = [engine.base_models for engine in self._engines if engine.base_models]
+        return bool(listed) and not set.intersection(*map(set, listed))
+
     def is_alias(self, name: str) -> bool:
         """Whether a request's model can only mean the one base model. SGLang serves it under any name, but takes
         ``MODEL:ADAPTER`` for a LoRA adapter (``sglang/srt/entrypoints/openai/serving_base.py``)."""

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
-import zlib
-from email.parser import BytesHeaderParser
-from itertools import islice
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from email.message import Message
 from typing import Final
 from urllib.parse import parse_qs, unquote
 
-from kvmesh.transport.limits import MIB
+from kvmesh.prompts.json_shape import BLOCK_BYTES
 
-READ_BYTES_MAX: Final = 8 * MIB
-"""The limit on the decompressed size of a body: enough for a prompt of a million tokens."""
 _MODELS: Final = "/v1/models/"
-_DISPOSITION: Final = re.compile(rb"\n(?i:content-disposition):")
+_DISPOSITION: Final = b"\ncontent-disposition:"
+_HEADER_END: Final = re.compile(rb"\r?\n(?![ \t])")
 _FIELDS_MAX: Final = 256
 _FIELD_BYTES_MAX: Final = 4096
+_PARAMETERS_MAX: Final = 16
+"""Parsing a header takes a time that is quadratic in its semicolons. The model's field has one."""
 
 
-def model_outside_json(target: str, body: bytes) -> str:
+async def model_outside_json(target: str, body: bytes) -> str:
     """The model in a request to `target`, which is a path with its query. Empty if there is none."""
     path, _, query = target.partition("?")
     if path.startswith(_MODELS):
@@ -29,20 +31,43 @@ def model_outside_json(target: str, body: bytes) -> str:
     if names:
         return names[0]
 
-    for header in islice(_DISPOSITION.finditer(body), _FIELDS_MAX):
-        part = body[header.start() + 1 : header.start() + _FIELD_BYTES_MAX]  # headers, an empty line, the value
-        headers, _, value = part.partition(b"\r\n\r\n")
-        name = BytesHeaderParser().parsebytes(headers).get_param("name", "", "content-disposition")
-        if name == "model":
-            return value.partition(b"\r\n")[0].decode(errors="replace")
+    async with aclosing(_form_fields(body)) as fields:
+        async for field in fields:
+            headers, _, value = field.partition(b"\r\n\r\n")
+            if _field_name(headers) == "model":
+                return value.partition(b"\r\n")[0].decode(errors="replace")
     return ""
 
 
-def decompressed(body: bytes, encoding: str) -> bytes:
-    """Decompress a gzip or deflate body. Returns `body` unchanged for other encodings, or if it is corrupt."""
-    if encoding.lower() in ("gzip", "x-gzip", "deflate"):
-        try:
-            return zlib.decompressobj(zlib.MAX_WBITS | 32).decompress(body, READ_BYTES_MAX)
-        except zlib.error:
-            pass
-    return body
+async def is_form(body: bytes) -> bool:
+    """Whether a body has a field of a multipart form."""
+    async with aclosing(_form_fields(body)) as fields:
+        return await anext(fields, None) is not None
+
+
+async def _form_fields(body: bytes) -> AsyncGenerator[bytes, None]:
+    """The start of each field, from the value of its ``Content-Disposition`` on: headers, an empty line, the value."""
+    count = 0
+    for offset in range(0, len(body), BLOCK_BYTES):
+        if offset:
+            await asyncio.sleep(0)
+
+        block = body[offset : offset + BLOCK_BYTES + len(_DISPOSITION) - 1].lower()
+        end = 0
+        while (start := block.find(_DISPOSITION, end)) >= 0:
+            end = start + len(_DISPOSITION)
+            yield body[offset + end : offset + end + _FIELD_BYTES_MAX]
+
+            count += 1
+            if count == _FIELDS_MAX:
+                return
+
+
+def _field_name(headers: bytes) -> object:
+    disposition = _HEADER_END.split(headers, 1)[0]
+    if b"model" not in disposition or disposition.count(b";") > _PARAMETERS_MAX:
+        return ""
+
+    message = Message()
+    message["content-disposition"] = disposition.decode("latin-1")
+    return message.get_param("name", "", "content-disposition")

@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from math import inf
 from typing import Any, Final
 
@@ -24,6 +25,7 @@ from yarl import URL
 from kvmesh.limits import STALL_TIMEOUT_S_DEFAULT
 from kvmesh.loop_lag import LoopLag, timeout_without_lag
 from kvmesh.protocol.engine_report import REFUSAL
+from kvmesh.router.api_keys import REFUSED, AcceptedKeys
 from kvmesh.router.connections import CONNECT_TIMEOUT_S, UNREACHABLE, address_of, is_cut_off, is_own_fault
 from kvmesh.router.engine import Engine
 from kvmesh.router.engine_state import STATES, EngineState, State
@@ -47,7 +49,6 @@ CHECKS_PAUSE_S: Final = 0.01
 MODELS_KEPT_MAX: Final = 64
 """In a large fleet, the most models whose lists of eligible engines are cached between two load reports."""
 SHORT_OF_CPU: Final = "the router is short of CPU, which delays all requests: give it a whole core, or add a router"
-KEY_HEADERS: Final = ("authorization", "x-api-key")
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +90,7 @@ class EnginePool:
         self.changes: Counter[str] = Counter(dict.fromkeys(STATES, 0))
         """How often an engine has entered each state."""
 
+        self.keys = AcceptedKeys()
         self.lag = LoopLag(self._discount_lag)
 
         self._backends = dict.fromkeys(backends)
@@ -361,6 +363,14 @@ class EnginePool:
                 return
             await self._models_read.wait()
 
+    async def allows(self, key: Mapping[str, str]) -> bool:
+        """As `AcceptedKeys.allow`, but a key that no request has used yet is tried at an engine."""
+        if key and not self.keys.allow(key):
+            guarded = (server for server in self.servers() if server.wants_key and server.is_up)
+            for server in islice(guarded, 1):
+                await self._check(server, key)
+        return self.keys.allow(key)
+
     async def close(self) -> None:
         """Cancel the background fetch of the engines' model lists, if one is running."""
         reading = self._reading
@@ -415,6 +425,7 @@ class EnginePool:
         if status == 200 and not has_changed:
             self._warn_of_missing_adapters(server, cards)
 
+        self._note_key(server, key, status)
         for engine in self.ranks_of(server):
             if status == 200:
                 self._set_models(engine, cards)
@@ -422,9 +433,22 @@ class EnginePool:
                     engine.read_at = time.monotonic()
             if key is None:
                 engine.address = address
-                engine.wants_key = status in (401, 403)
                 engine.is_checked = True
                 engine.state.checked(fault, time.monotonic(), is_gone=is_gone, is_cut_off=is_silent)
+
+    def _note_key(self, server: Engine, key: Mapping[str, str] | None, status: int) -> None:
+        """Learn from the status of ``/v1/models``. An engine that does not respond still wants its key."""
+        if key is not None:
+            if status == 200:
+                self.keys.note(key, "GET", "/v1/models", status, wants_key=server.wants_key)
+            return
+        if not status or status in FAILED:
+            return
+
+        for engine in self.ranks_of(server):
+            engine.wants_key = status in REFUSED
+        if server.wants_key != self.keys.are_required:
+            self.keys.are_required = any(engine.wants_key for engine in self._known.values())
 
     def _must_list_models(self, server: Engine) -> bool:
         """Whether a 404 for ``/v1/models`` shows that `server` is no API server, like SGLang's further hosts, which

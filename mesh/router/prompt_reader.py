@@ -12,27 +12,27 @@ import logging
 import random
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import aiohttp
 import msgspec
-from msgspec.structs import fields as fields_of
 
 from kvmesh.prompts.body import COMPLETIONS, PATHS, Body, first_prompt, has_several_prompts
 from kvmesh.prompts.content import CHARS_PER_TOKEN
 from kvmesh.prompts.generate import GENERATE, as_completion
-from kvmesh.prompts.hashes import hashes_of
+from kvmesh.prompts.hashes import TEXT_BYTES_MAX, PromptHashes, hashes_of
 from kvmesh.prompts.tokenizer_client import NO_TOKENS, TokenizerClient
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan
 from kvmesh.router.connections import UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.engine import Engine
 from kvmesh.router.learner import KeyLearner
-from kvmesh.router.model_name import model_outside_json
+from kvmesh.router.model_name import is_form, model_outside_json
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.refusal import error_text
-from kvmesh.router.request_size import SEQUENCES_MAX, count_in, later_tokens
-from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
+from kvmesh.router.request_body import NOT_STANDARD, RequestBody
+from kvmesh.router.request_head import Decoded, Head, decode, with_head
+from kvmesh.router.request_size import SEQUENCES_MAX, later_tokens
+from kvmesh.router.stored_responses import id_in_path
 from kvmesh.routing.history import History, PromptHistories
 from kvmesh.routing.node_load import NO_LOAD
 from kvmesh.routing.prompt import InferenceRequest, description_of, space_for
@@ -53,80 +53,8 @@ UNTOKENIZED_TOKENS_MAX: Final = 1024
 """New text within both limits is not sent to a busy tokenizer: a lookup could only save the fetch of a few chunks."""
 SOURCES: Final = ("history", "tokenizer")
 """Where a prompt's chunk keys come from: a matching earlier prompt, or a call to an engine's tokenizer."""
-_ABSENT: Final = msgspec.Raw()
-_UNREADABLE: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
 
 log = logging.getLogger(__name__)
-
-
-class _Head(msgspec.Struct):
-    """The fields that any request may have."""
-
-    model: str | None = None
-    cache_salt: str | None = None
-    stream: Any = None
-    kv_transfer_params: msgspec.Raw = _ABSENT
-    prompt_logprobs: Any = None
-    echo: Any = None
-    use_beam_search: Any = None
-    background: Any = None
-    previous_response_id: Any = None
-    prompt_cache_key: Any = None
-    n: Any = None
-    max_completion_tokens: Any = None
-    max_tokens: Any = None
-    max_output_tokens: Any = None
-    sampling_params: Any = None
-    """Where SGLang's ``/generate`` has ``n`` and the limit on its response."""
-    extra_key: Any = None
-    lora_path: Any = None
-    """SGLang hashes this and `extra_key` into its keys, in ways that only it knows."""
-
-    @property
-    def may_disaggregate(self) -> bool:
-        """False for per-prompt-token results, beam search, and background responses."""
-        return not (self.prompt_logprobs is not None or self.echo or self.use_beam_search or self.background)
-
-
-_FIELDS: Final = {
-    field.name: (field.name, field.type, field.default) for field in (*fields_of(_Head), *fields_of(Body))
-}
-_head: Final = msgspec.json.Decoder(_Head)
-_head_and_body: Final = msgspec.json.Decoder(msgspec.defstruct("HeadAndBody", _FIELDS.values()))
-
-
-def _decode(body: bytes, *, has_prompt: bool) -> tuple[_Head, Body | None]:
-    """Decode the common fields (`_Head`) and the prompt fields (`Body`) in a single pass, since the body may be long.
-
-    The `Body` is None without `has_prompt`, or if its fields are invalid. Raises one of `_UNREADABLE`.
-    """
-    if has_prompt:
-        with suppress(*_UNREADABLE):
-            both = _head_and_body.decode(body)
-            head, fields = ([getattr(both, name) for name in kind.__struct_fields__] for kind in (_Head, Body))
-            return _Head(*head), Body(*fields)
-    return _head.decode(body), None
-
-
-def _with_head(request: InferenceRequest, head: _Head) -> InferenceRequest:
-    sampling = head.sampling_params if isinstance(head.sampling_params, dict) else {}
-    output_limits = (
-        head.max_completion_tokens,
-        head.max_tokens,
-        head.max_output_tokens,
-        sampling.get("max_new_tokens"),
-    )
-    request = request._replace(
-        sequences=min(count_in(head.n, sampling.get("n"), 1), SEQUENCES_MAX),
-        output_tokens=count_in(*output_limits),
-        model=head.model or "",
-        salt=head.cache_salt or "",
-        is_stream=head.stream is True,
-        has_transfer_params=len(head.kv_transfer_params) > 0,
-    )
-    if isinstance(head.previous_response_id, str):
-        return request._replace(response_id=head.previous_response_id[:ID_CHARS_MAX])
-    return request
 
 
 class PromptReader:
@@ -155,7 +83,7 @@ class PromptReader:
     async def read(
         self,
         target: str,
-        body: bytes,
+        body: RequestBody,
         key_headers: Mapping[str, str],
         analyse: Callable[[bytes, str, Body], object] | None = None,
     ) -> InferenceRequest:
@@ -167,67 +95,82 @@ class PromptReader:
         """
         path = target.partition("?")[0]
         request = InferenceRequest(
-            more_tokens=min(len(body) // CHARS_PER_TOKEN, ASSUMED_TOKENS_MAX),
-            is_inference=path in INFERENCE and bool(body),
+            more_tokens=min(len(body.text) // CHARS_PER_TOKEN, ASSUMED_TOKENS_MAX),
+            is_inference=path in INFERENCE and bool(body.sent),
             fallback="unreadable" if path in PATHS else "no_text",
             response_id=id_in_path(path),
         )
-        try:
-            head, fields = _decode(body, has_prompt=path in PATHS)
-        except _UNREADABLE:
-            request = request._replace(model=model_outside_json(target, body))
-            await self._engines.read_models(key_headers, request.model)
-            return request
+        decoded = await decode(body, has_prompt=path in PATHS)
+        if decoded is None:
+            model = await model_outside_json(target, body.text)
+            await self._engines.read_models(key_headers, model)
+            return request._replace(model=model, is_undecodable=not (model or await is_form(body.text)))
 
-        await self._engines.read_models(key_headers, head.model or "")
-        request = _with_head(request, head)
+        await self._engines.read_models(key_headers, decoded.head.model_name)
+        request = with_head(request, decoded.head, path)
         if self._engines.models.is_alias(request.model):
             request = request._replace(model="", alias=request.model)
         if request.response_id:
             return request._replace(fallback="stored_response")
+        if body.excess and path in (*PATHS, GENERATE):
+            return self._too_large(request, body.excess)
 
+        await body.pause()
+        return await self._read_prompt(request, path, body, decoded, key_headers, analyse)
+
+    async def _read_prompt(
+        self,
+        request: InferenceRequest,
+        path: str,
+        body: RequestBody,
+        decoded: Decoded,
+        key_headers: Mapping[str, str],
+        analyse: Callable[[bytes, str, Body], object] | None,
+    ) -> InferenceRequest:
+        head, fields, text = decoded
         is_generate = path == GENERATE
         if is_generate:
-            fields = as_completion(body, head.model)
+            fields = as_completion(text, head.model_name or None)
         if fields is None:
             return request
         if is_generate:
             path = COMPLETIONS
-            body = msgspec.json.encode(fields)
+            text = msgspec.json.encode(fields)
+            await body.pause()
 
-        hashed = await self._with_history(request, path, head, fields, key_headers, analyse)
-        if hashed is None:
+        keys = sorted((name.lower(), value) for name, value in key_headers.items())
+        try:
+            scope = msgspec.json.encode([path, head.cache_salt, head.extra_key, head.lora_path, repr(keys)])
+            has_history = not has_several_prompts(fields) and request.cached_tokens_max is None
+            hashes = hashes_of(fields, scope, self._tag_key()) if has_history else None
+        except NOT_STANDARD:
             return request
 
-        request = await self._with_prompt(hashed, head, lambda: TokenPlan(path, fields, body), fields, key_headers)
+        text_bytes = len(text) if hashes is None else hashes.size_bytes  # the hashes count an image as its tokens
+        if text_bytes > TEXT_BYTES_MAX:
+            return self._too_large(request, f"more than {TEXT_BYTES_MAX >> 20} MiB of text")
+        if analyse is not None and fields.prompt is None:
+            analyse(scope + msgspec.json.encode(head.prompt_cache_key), path, fields)
+
+        await body.pause()
+        hashed = await self._with_history(request, hashes)
+        request = await self._with_prompt(hashed, head, lambda: TokenPlan(path, fields, text), fields, key_headers)
         if has_several_prompts(fields):
             request = request._replace(
                 sequences=min(request.sequences * len(fields.prompt or ()), SEQUENCES_MAX),
                 batch_tokens=later_tokens(fields.prompt, len(request.tokens or ())),
             )
 
-        may_disaggregate = head.may_disaggregate and not (is_generate or has_several_prompts(fields))
+        is_standard = text is body.text  # the request is decoded again for its two engines
+        may_disaggregate = head.may_disaggregate and is_standard and not has_several_prompts(fields)
         return request._replace(may_disaggregate=may_disaggregate and not request.is_blind)
 
-    async def _with_history(
-        self,
-        request: InferenceRequest,
-        path: str,
-        head: _Head,
-        fields: Body,
-        key_headers: Mapping[str, str],
-        analyse: Callable[[bytes, str, Body], object] | None,
-    ) -> InferenceRequest | None:
-        """Return `request` with its `history` (matching earlier prompts) set; None if its prompt cannot be hashed."""
-        keys = sorted((name.lower(), value) for name, value in key_headers.items())
-        try:
-            scope = msgspec.json.encode([path, head.cache_salt, head.extra_key, head.lora_path, repr(keys)])
-            hashes = None if has_several_prompts(fields) else hashes_of(fields, scope, self._tag_key())
-        except _UNREADABLE:
-            return None
+    def _too_large(self, request: InferenceRequest, excess: str) -> InferenceRequest:
+        self._warnings.warn(f"a request has {excess}: such requests are routed by model and load only")
+        return request._replace(fallback="too_large")
 
-        if analyse is not None and fields.prompt is None:
-            analyse(scope + msgspec.json.encode(head.prompt_cache_key), path, fields)
+    async def _with_history(self, request: InferenceRequest, hashes: PromptHashes | None) -> InferenceRequest:
+        """Return `request` with its `history` (matching earlier prompts) set, if it has hashes."""
         if hashes is None:
             return request._replace(fallback="")
 
@@ -246,7 +189,7 @@ class PromptReader:
     async def _with_prompt(
         self,
         request: InferenceRequest,
-        head: _Head,
+        head: Head,
         make_plan: Callable[[], TokenPlan],
         fields: Body,
         key_headers: Mapping[str, str],
@@ -268,11 +211,11 @@ class PromptReader:
 
         try:
             plan = make_plan()
-        except _UNREADABLE:
+        except NOT_STANDARD:
             return request._replace(fallback="unreadable")
 
         tokens: PromptTokens | str
-        if head.extra_key or head.lora_path or (plan.has_media and history is not None and history.is_known):
+        if head.has_private_keys or (plan.has_media and history is not None and history.is_known):
             tokens = "no_namespace"  # the chunk keys cannot be derived from the token ids alone
         else:
             tokens = plan.given_tokens() or await self._tokenize(plan, request.model, key_headers)

@@ -24,21 +24,39 @@ _SERVER_TYPES: Final = ("server_error", "api_error")
 _CLIENT_TYPES: Final = ("invalid_request_error", "invalid_request_error")
 _READABLE: Final = {"Access-Control-Allow-Origin": "*", "Access-Control-Expose-Headers": hdrs.RETRY_AFTER}
 """CORS headers that let cross-origin pages read a retryable error and its ``Retry-After``. It holds nothing private."""
+NO_DETAILS: Final = "the router gives the cause only to clients whose API key an engine has accepted"
+RETRY_AFTER_S: Final = 5
 
 
 class _Refusal(web.Response):
     why = ""
+    is_public = False
 
 
-def refusal(status: int, why: str, *, retry_after_s: float | None = None) -> web.Response:
-    """An error response in the OpenAI API's format. See also `in_api_form`."""
+def refusal(status: int, why: str, *, retry_after_s: float | None = None, is_public: bool = False) -> web.Response:
+    """An error response in the OpenAI API's format. See also `in_api_form`.
+
+    `is_public`: it is about the request alone, so `hide_details` leaves it.
+    """
     response = _Refusal(status=status, content_type="application/json")
     response.why = why
+    response.is_public = is_public
     if retry_after_s is not None:
         seconds = max(math.ceil(min(retry_after_s, 3600)), 1)
         response.headers.update(_READABLE | {hdrs.RETRY_AFTER: str(seconds)})
     in_api_form(response, "")
     return response
+
+
+def hide_details(response: web.StreamResponse) -> None:
+    """Remove what a `refusal` says about the nodes and their load. Other responses are left unchanged."""
+    if not isinstance(response, _Refusal) or response.is_public:
+        return
+
+    response.why = f"{response.reason.lower() or 'error'}; {NO_DETAILS}"
+    if hdrs.RETRY_AFTER in response.headers:
+        response.headers[hdrs.RETRY_AFTER] = str(RETRY_AFTER_S)
+    in_api_form(response, "")
 
 
 def in_api_form(response: web.StreamResponse, path: str) -> None:

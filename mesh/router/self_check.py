@@ -50,6 +50,7 @@ _REMEDIES: Final = {
     "unreadable": "the router cannot read their bodies as JSON",
     "no_text": "the router finds no prompt in their bodies",
     "stored_response": "they continue a stored response, whose prompt the router does not see",
+    "too_large": "they exceed a limit of the router, which its log names",
 }
 
 log = logging.getLogger(__name__)

@@ -2,10 +2,11 @@
 
 It changes only hop-by-hop headers, the order of documents where a request allows that (`documents`), the parameters of
 a handover (`disaggregation`) and its cached tokens (`usage`), and adds a tag that the connector removes (`tagging`). A
-response has two more headers: the node that it came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an
-engine fails before its first output, another one gets the request, unless it may have had side effects. If the engine
-fails later, the client's connection breaks too. If a client disconnects, its request is cancelled, as without a proxy.
-Requests that change an engine are handled by `control`. Runs on the event loop.
+response has two more headers: the node that it came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``), unless the
+engines refuse its client (`api_keys`). If an engine fails before its first output, another one gets the request, unless
+it may have had side effects. If the engine fails later, the client's connection breaks too. If a client disconnects,
+its request is cancelled, as without a proxy. Requests that change an engine are handled by `control`. Runs on the event
+loop.
 """
 
 from __future__ import annotations
@@ -13,9 +14,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -24,25 +24,24 @@ import msgspec
 from aiohttp import hdrs, web
 
 from kvmesh.loop_lag import timeout_without_lag
-from kvmesh.prompts.body import PATHS
 from kvmesh.protocol.responses.stats import RouterStats
 from kvmesh.router import stored_responses
+from kvmesh.router.api_keys import key_in
 from kvmesh.router.bodies import Body, BodyMemory
-from kvmesh.router.breaks import Analysis, with_sorted_tools
+from kvmesh.router.breaks import Analysis
 from kvmesh.router.control import CONTROL_PATHS, Call, Control
 from kvmesh.router.decision import Decision, EngineSelector
-from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure, without_handover
-from kvmesh.router.documents import DocumentOrders
+from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure
 from kvmesh.router.engine import Attempt, Engine
-from kvmesh.router.forwarding import BegunResponse, pass_on, send, until_decided
+from kvmesh.router.forwarding import BegunResponse, pass_on, routing_headers, send, until_decided
 from kvmesh.router.headers import VIA, to_engine
+from kvmesh.router.intake import Intake, Prepared
 from kvmesh.router.learner import AskAgent, KeyLearner, ask_nobody
-from kvmesh.router.model_name import decompressed
-from kvmesh.router.pool import KEY_HEADERS, MODELS_TIMEOUT_S, EnginePool
+from kvmesh.router.pool import MODELS_TIMEOUT_S, EnginePool
 from kvmesh.router.prompt_reader import INFERENCE, PromptReader
-from kvmesh.router.refusal import in_api_form, refusal
+from kvmesh.router.refusal import RETRY_AFTER_S, hide_details, in_api_form, refusal
 from kvmesh.router.request_size import count_in
-from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
+from kvmesh.router.statistics import Record, Statistics
 from kvmesh.router.tries import Tries
 from kvmesh.router.usage import UsageCorrector
 from kvmesh.router.websocket import is_websocket, pass_websocket
@@ -53,7 +52,6 @@ from kvmesh.transport.throttle import ThrottledLog
 
 NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
 NO_LIVE_ENGINE: Final = "no engine that is eligible for this request is up"
-RETRY_AFTER_S: Final = 5.0
 REPEATABLE: Final = INFERENCE | {
     "/v1/messages/count_tokens",
     "/tokenize",
@@ -67,25 +65,6 @@ CORS: Final = "access-control-"
 SAFE_METHODS: Final = (hdrs.METH_GET, hdrs.METH_HEAD, hdrs.METH_OPTIONS)
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(slots=True)
-class _Prepared:
-    """A request after reading and rewriting, ready to forward to an engine."""
-
-    body: bytes
-    prompt: InferenceRequest
-    order: list[int]
-    """The original indexes of the request's movable documents, in their new order; empty if it has none."""
-    is_plain: bool
-    """The body is not compressed, so the router can change it."""
-    share: Body
-
-    def release(self) -> None:
-        """Free the large body and its tokens before a long response."""
-        self.body = b""
-        self.prompt = InferenceRequest()
-        self.share.release()
 
 
 class Proxy:
@@ -108,7 +87,6 @@ class Proxy:
         `tag_key`: returns the secret key for hashing prompts into tags (see `PromptReader`)."""
         self.engines = engines
         self.statistics = Statistics(logs_access=settings.access_log, analyses_breaks=settings.analyses_breaks)
-        self._sorts_tools = settings.sort_tools
 
         self.selector = EngineSelector(
             engines, routes, prefetch, self.statistics, settings.max_wait_s, settings.prefill_tokens
@@ -120,24 +98,9 @@ class Proxy:
         self._new_connections = new_connections
         self.learner = KeyLearner(engines, self.selector.histories, self.statistics.self_check, ask_agent, routes.runs)
         self._prompts = PromptReader(engines, self.selector.histories, self.learner, tag_key)
-        self._orders = DocumentOrders()
+        self.intake = Intake(engines, self._prompts, self.statistics, sorts_tools=settings.sort_tools)
         self._signal_failure = signal_failure
         self._warnings = ThrottledLog(log)
-
-    async def read(self, target: str, body: bytes, headers: Mapping[str, str], record: Record) -> InferenceRequest:
-        """Parse a request for routing, tokenizing it on an engine if needed. `target`: its path and query string."""
-
-        def analyse(scope: bytes, path: str, request: Any) -> None:
-            if (counts := self.statistics.breaks) is not None:
-                record.analysis = Analysis(counts, scope, path, request, headers.get("user-agent", ""))
-
-        key = {name: value for name, value in headers.items() if name.lower() in KEY_HEADERS}
-        plain = decompressed(body, headers.get("content-encoding", ""))
-        request = await self._prompts.read(target, plain, key, analyse)
-
-        record.model = (request.model or request.alias)[:LOGGED_CHARS_MAX]
-        record.is_known_model = bool(request.model) and self.engines.models.is_known(request.model)
-        return request
 
     def has_begun(self, record: Record, decision: Decision) -> None:
         """Record that an engine's response has begun; `record` has its status. The request is analysed after the client
@@ -190,6 +153,8 @@ class Proxy:
 
             if not response.prepared:
                 record.engine = None
+                if not self.engines.keys.allow(key_in(request.headers)):
+                    hide_details(response)
                 in_api_form(response, request.path)
             record.status = response.status
             return response
@@ -220,10 +185,11 @@ class Proxy:
             return tries.error()
         return self.no_engine(prepared.prompt.model)
 
-    async def _prepare(self, request: web.Request, record: Record, share: Body) -> _Prepared | web.Response:
+    async def _prepare(self, request: web.Request, record: Record, share: Body) -> Prepared | web.Response:
         """Read and rewrite a request. Returns a response instead if it is refused, or is a control request."""
         if VIA in request.headers.get(hdrs.VIA, ""):
-            return refusal(508, "routing loop: a --backend or an agent's --engine points to this router")
+            why = "routing loop: a --backend or an agent's --engine points to this router"
+            return refusal(508, why, is_public=True)
         body = await share.read(request)
         if not isinstance(body, bytes):
             return body
@@ -232,21 +198,10 @@ class Proxy:
         if request.path.rstrip("/") in CONTROL_PATHS and (engines := self.engines.servers()):
             return await self.control.call(Call(request.method, target, request.headers, body), engines)
 
-        order: list[int] = []
-        is_plain = hdrs.CONTENT_ENCODING not in request.headers
-        if is_plain:
-            body, order = self._orders.arrange(body) or (body, order)
-            if self._sorts_tools and request.path in PATHS:
-                body = with_sorted_tools(body)
-
-        prompt = await self.read(target, body, request.headers, record)
-        record.is_inference = prompt.is_inference
-        if is_plain and prompt.has_transfer_params:
-            body = without_handover(body, has_roles=self.engines.has_roles)
-        return _Prepared(body, prompt, order, is_plain, share)
+        return await self.intake.prepare(target, body, request.headers, record, share, reorders=True)
 
     async def _try_engine(
-        self, request: web.Request, record: Record, prepared: _Prepared, decision: Decision, tries: Tries
+        self, request: web.Request, record: Record, prepared: Prepared, decision: Decision, tries: Tries
     ) -> web.StreamResponse | None:
         """Send a request to the engine of `decision`, and stream its response to the client. Returns None if the
         engine failed and the request may be retried."""
@@ -281,10 +236,22 @@ class Proxy:
             tries.settle(attempt)
             scope.callback(tries.settle, attempt)  # again on exit: the first output may arrive later
             self._has_begun(request, record, begun, is_stream=is_stream)
+            own_headers = self._own_headers(request, prepared, begun)
             prepared.release()
-            return await pass_on(request, begun, attempt, prepared.order, may_move)
+            return await pass_on(request, begun, attempt, own_headers, may_move)
 
-    async def _next(self, prepared: _Prepared, tries: Tries) -> Decision | web.Response | None:
+    def _own_headers(self, request: web.Request, prepared: Prepared, begun: BegunResponse) -> dict[str, str]:
+        """Learn from an engine's status whether it has accepted the client. Only then the client gets our headers."""
+        decision = begun.decision
+        path = request.rel_url.raw_path
+        status = begun.answer.status
+        if not self.engines.keys.note(prepared.key, request.method, path, status, wants_key=decision.engine.wants_key):
+            return {}
+
+        self.intake.orders.remember(prepared.unconfirmed_prefixes)
+        return routing_headers(request, decision, prepared.order)
+
+    async def _next(self, prepared: Prepared, tries: Tries) -> Decision | web.Response | None:
         """Where the request goes next. It waits out a short outage of the engines that it needs."""
         while True:
             decision = self._choose(prepared.prompt, tries, disaggregates=prepared.is_plain)
@@ -407,6 +374,9 @@ class Proxy:
         answer, data = await both.begin(request.path, body, to_prefiller, to_decoder)
         if both.has_failed:
             decision = decision._replace(reason="the prefill engine failed; prefilled here", prefill=None)
+        if not answer.ok:  # without its Content-Length, a refusal would show that the prompt is not cached
+            return BegunResponse(answer, data, decision)
+
         usage = UsageCorrector(both.cached_tokens, is_stream=answer.content_type != "application/json")
         return BegunResponse(answer, data, decision, usage)
 
@@ -415,6 +385,7 @@ class Proxy:
         was listed: the caller then forwards the request, so that an engine returns the error."""
         headers = to_engine(request.headers)
         headers.popall(hdrs.ACCEPT_ENCODING, None)
+        key = key_in(request.headers)
         cards: dict[str, Any] = {}
         cors: dict[str, str] = {}
 
@@ -431,6 +402,7 @@ class Proxy:
                 except (msgspec.DecodeError, KeyError, TypeError):
                     if answer.ok:
                         self._warnings.warn(f"/v1/models lacks the models of {engine.url}: its list cannot be read")
+                self.engines.keys.note(key, request.method, request.path, answer.status, wants_key=engine.wants_key)
                 cors.update((name, value) for name, value in answer.headers.items() if name.lower().startswith(CORS))
 
         if request.method in (hdrs.METH_GET, hdrs.METH_HEAD) and VIA not in request.headers.get(hdrs.VIA, ""):

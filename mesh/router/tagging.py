@@ -32,6 +32,8 @@ from kvmesh.protocol.prompt_tags import (
 
 TAG_HEADERS = (VLLM_HEADER, SGLANG_HEADER, SGLANG_0_HEADER)
 """The only headers that an engine's report can make the router change."""
+ARGUMENTS_BYTES_MAX = 1 << 20
+"""Larger ``vllm_xargs`` would take too long to decode, so their request gets no tag."""
 _INVALID = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
@@ -64,7 +66,11 @@ def _for_vllm(tag: PromptTag | None, client_value: str, body: bytes) -> TaggedRe
 
     # vLLM ignores the session id in ``vllm_xargs`` if the header is set, so copy that id into the header that we add.
     if not client_value:
-        client_value = _text(_fields(fields.get("vllm_xargs", b"")), "session_id")
+        arguments = fields.get("vllm_xargs", b"")
+        if len(arguments) > ARGUMENTS_BYTES_MAX:
+            return TaggedRequest({}, body)
+
+        client_value = _text(_fields(arguments), "session_id")
         if not (client_value.isascii() and client_value.isprintable() and client_value == client_value.strip()):
             return TaggedRequest({}, body)
     return _in_header(VLLM_HEADER, tag, client_value, body)

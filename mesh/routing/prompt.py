@@ -65,6 +65,12 @@ class InferenceRequest(NamedTuple):
     """The ``max_model_len`` of an engine that has refused the request, which may be too long for it."""
     alias: str = ""
     """The request's name for the model, if no engine lists it and `model` was left empty."""
+    cached_tokens_max: int | None = None
+    """The engine computes the tokens from here on, since their log probabilities are requested."""
+    is_undecodable: bool = False
+    """The body may name a model, but the router cannot read it."""
+    has_unknown_key: bool = False
+    """Engines require an API key, and none has accepted this client's yet."""
 
     @property
     def is_blind(self) -> bool:
@@ -161,7 +167,8 @@ def with_set(
 def _keys_in(space: Namespace, request: InferenceRequest) -> Sequence[bytes]:
     """The keys of a request in `space`, which has the request's salt."""
     if request.tokens is not None:
-        return salted_chain(space, request.tokens, request.salt)
+        keys = salted_chain(space, request.tokens, request.salt)
+        return keys if request.cached_tokens_max is None else keys[: request.cached_tokens_max // space.chunk_tokens]
     if request.history is None or request.history.keyed is None:
         return ()
 

@@ -17,6 +17,7 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from kvmesh.prompts.json_shape import is_surely_small, shape_of
 from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import MIB
 from kvmesh.web.closing import close_server
@@ -75,8 +76,12 @@ def error_response(error: str, status: int, headers: Mapping[str, str] | None = 
 
 async def read(request: web.Request, kind: type[T]) -> T:
     """Decode the JSON document in a request as `kind`."""
+    text = await request.read()
+    if not await is_surely_small(text) and (excess := (await shape_of(text)).excess):
+        raise web.HTTPRequestEntityTooLarge(BODY_BYTES_MAX, len(text), text=f"the request has {excess}")
+
     try:
-        return msgspec.json.decode(await request.read(), type=kind)
+        return msgspec.json.decode(text, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise web.HTTPBadRequest(text=f"invalid request body: {error}") from None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 from collections.abc import Sequence
@@ -11,6 +12,7 @@ import pytest
 
 import kvmesh
 from kvmesh.router.documents import DocumentOrders
+from kvmesh.router.request_body import RequestBody
 from kvmesh.routing.order import LOOKAHEAD_TRIES_MAX, best_order
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE
@@ -93,8 +95,18 @@ def texts_of(body: bytes) -> str:
     return "".join(part["text"] for part in json.loads(body)["messages"][1]["content"])
 
 
+def arrange(orders: DocumentOrders, body: bytes) -> tuple[bytes, list[int]] | None:
+    """Arrange and remember a request, as the router does for an accepted one."""
+    found = asyncio.run(orders.arrange(RequestBody(body, body)))
+    if found is None:
+        return None
+
+    orders.remember(found.prefixes)
+    return found.text, found.order
+
+
 def arranged(orders: DocumentOrders, body: bytes) -> str:
-    found = orders.arrange(body)
+    found = arrange(orders, body)
     assert found is not None
     assert b"order" not in found[0], "engines do not know the mark"
     return texts_of(found[0])
@@ -107,7 +119,7 @@ def test_router_reorders_documents_to_match_earlier_requests() -> None:
     assert arranged(orders, request("dbx", "?")) == "dbx?", "no request began with one of them"
     assert arranged(orders, request("dbx", "?", model="other")) == "dbx?"
     assert arranged(orders, request("bad", "?", before="-")) == "-bad?", "something else stands before them"
-    body, order = orders.arrange(request("cab", "?")) or (b"", [])
+    body, order = arrange(orders, request("cab", "?")) or (b"", [])
     assert (texts_of(body), order) == ("abc?", [1, 2, 0])
 
 
@@ -116,9 +128,9 @@ def test_later_turn_keeps_the_document_order_of_the_previous_turn() -> None:
     first = json.loads(request("abc", "one?"))
     arranged(orders, json.dumps(first).encode())
     for names in ("cab", "bca", "acb"):  # other users' requests
-        orders.arrange(request(names, "other?", temperature=1))
-    orders.arrange(request("ca", "two?"))
-    orders.arrange(request("cba", "three?"))
+        arrange(orders, request(names, "other?", temperature=1))
+    arrange(orders, request("ca", "two?"))
+    arrange(orders, request("cba", "three?"))
     first["messages"] += [{"role": "assistant", "content": "1"}, {"role": "user", "content": "more?"}]
     assert arranged(orders, json.dumps(first).encode()) == "abcone?"
 
@@ -132,8 +144,8 @@ def test_a_request_without_documents_is_not_touched() -> None:
         b'{"messages": 5, "order":',
         b"",
     ):
-        assert orders.arrange(body) is None
-    assert orders.arrange(json.dumps({"messages": [{"content": [{"order": "last"}]}]}).encode()) is None
+        assert arrange(orders, body) is None
+    assert arrange(orders, json.dumps({"messages": [{"content": [{"order": "last"}]}]}).encode()) is None
 
 
 def test_documents_over_the_limit_keep_their_order() -> None:
@@ -156,7 +168,7 @@ def test_documents_are_reordered_in_responses_api_requests() -> None:
     for names in ("abc", "cba"):
         body = json.loads(request(names, "?", instructions="Help."))
         body["input"] = body.pop("messages")
-        found, order = orders.arrange(json.dumps(body).encode()) or (b"", [])
+        found, order = arrange(orders, json.dumps(body).encode()) or (b"", [])
         assert "".join(part["text"] for part in json.loads(found)["input"][1]["content"]) == "abc?"
     assert order == [2, 1, 0]
 

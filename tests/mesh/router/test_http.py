@@ -12,8 +12,10 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from kvmesh.router.bodies import Body, BodyMemory
 from kvmesh.router.headers import from_engine
-from kvmesh.router.model_name import decompressed, model_outside_json
+from kvmesh.router.model_name import model_outside_json
+from kvmesh.router.request_body import RequestBody, open_body
 from tests.mesh.router.standalone import ASKED, CHAT, router, through
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until_async
@@ -83,12 +85,13 @@ async def test_request_is_routed_by_model_name_wherever_the_request_carries_it(
      ("/x", b'--x\r\nContent-Disposition: form-data; name="model"\r\nContent-Type: text/plain\r\n\r\nm\r\n--x--', "m")],
 )  # fmt: skip
 def test_model_name_is_found_outside_a_json_body(target: str, body: bytes, model: str) -> None:
-    assert model_outside_json(target, body) == model
+    assert asyncio.run(model_outside_json(target, body)) == model
 
 
 def test_undecodable_body_is_left_unchanged() -> None:
     for encoding in ("gzip", "br", ""):
-        assert decompressed(b"no gzip", encoding) == b"no gzip"
+        body = asyncio.run(open_body(b"no gzip", {"content-encoding": encoding}, Body(BodyMemory())))
+        assert body == RequestBody(b"no gzip", b"no gzip")
 
 
 @pytest.mark.parametrize(
@@ -182,4 +185,4 @@ def test_router_that_is_its_own_backend_reports_a_routing_loop() -> None:
 def test_model_is_found_in_every_spelling_of_a_form(headers: bytes) -> None:
     audio = b'--x\r\nContent-Disposition: form-data; name=file; filename="model"\r\n\r\n\xff name="model"\r\n'
     other = b"--x\r\nContent-Disposition: form-data; name=model_id\r\n\r\nno\r\n"
-    assert model_outside_json("/x", audio + other + b"--x\r\n" + headers + b"\r\n\r\nm\r\n--x--") == "m"
+    assert asyncio.run(model_outside_json("/x", audio + other + b"--x\r\n" + headers + b"\r\n\r\nm\r\n--x--")) == "m"

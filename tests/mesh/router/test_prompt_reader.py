@@ -13,6 +13,7 @@ import pytest
 from kvmesh.router.learner import KeyLearner, ask_nobody
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.prompt_reader import PromptReader
+from kvmesh.router.request_body import RequestBody
 from kvmesh.router.self_check import SelfCheck
 from kvmesh.routing.history import PromptHistories
 from kvmesh.routing.node_load import NodeLoad
@@ -39,7 +40,10 @@ def read(
             histories = PromptHistories()
             prompts = PromptReader(engines, histories, KeyLearner(engines, histories, SelfCheck(), ask_nobody))
             bodies = [(path, body if isinstance(body, bytes) else json.dumps(body).encode()) for path, body in requests]
-            return [await prompts.read(path, body, {"Authorization": "Bearer x"}) for path, body in bodies], engine
+            return [
+                await prompts.read(path, RequestBody(body, body), {"Authorization": "Bearer x"})
+                for path, body in bodies
+            ], engine
 
     return asyncio.run(ask())
 

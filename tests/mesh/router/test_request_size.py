@@ -5,6 +5,7 @@ from collections import Counter
 
 import pytest
 
+from kvmesh.router.bodies import Body
 from kvmesh.router.engine import Attempt
 from kvmesh.router.statistics import Record
 from tests.mesh.router.fleet import Fleet, Stub, virtual
@@ -43,7 +44,9 @@ async def test_known_length_leaves_out_shorter_engines(picks):
 
 
 async def read(router, path="/v1/completions", **fields):
-    return await router.read(path, json.dumps({"model": "m", **fields}).encode(), {}, Record())
+    body = json.dumps({"model": "m", **fields}).encode()
+    prepared = await router.intake.prepare(path, body, {}, Record(), Body(router.bodies), reorders=False)
+    return prepared.prompt
 
 
 @pytest.mark.parametrize(

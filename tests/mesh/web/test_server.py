@@ -240,3 +240,18 @@ def test_agent_and_controller_serve_http(tmp_path: Path) -> None:
             assert await said(client, "GET", f"{own}/healthz") == (503, {"error": agent.listener.fault})
 
     asyncio.run(scene())
+
+
+def test_request_with_too_many_values_is_refused_before_it_is_decoded() -> None:
+    async def take(request: web.Request) -> web.Response:
+        return server.json_response({"items": len((await server.read(request, dict))["a"])})
+
+    async def scene() -> None:
+        async with serving(web.post("/count", take)) as client:
+            text = b'{"a":[' + b'"[{",' * 99_999 + b"1]}"
+            assert await said(client, "POST", "/count", data=text) == (200, {"items": 100_000})
+
+            status, document = await said(client, "POST", "/count", data=text.replace(b'"[{"', b"{}"))
+            assert (status, document) == (413, {"error": "the request has more than 80,000 JSON objects and lists"})
+
+    asyncio.run(scene())

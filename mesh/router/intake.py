@@ -1,0 +1,149 @@
+"""Takes a request in, for the proxy and the endpoint picker: opens its body, makes the router's changes to it, and
+reads what the choice of an engine depends on. Runs on the event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+from aiohttp import web
+
+from kvmesh.prompts.body import PATHS
+from kvmesh.prompts.json_shape import TOO_MANY_FIELDS, shape_of
+from kvmesh.router.api_keys import ApiKey, key_in
+from kvmesh.router.bodies import Body
+from kvmesh.router.breaks import Analysis, with_sorted_tools
+from kvmesh.router.disaggregation import PARAMS, without_handover
+from kvmesh.router.documents import DocumentOrders
+from kvmesh.router.pool import EnginePool
+from kvmesh.router.prompt_reader import PromptReader
+from kvmesh.router.refusal import refusal
+from kvmesh.router.request_body import RequestBody, joined, open_body
+from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
+from kvmesh.routing.prompt import InferenceRequest
+
+UNDECODABLE: Final = (
+    "the router serves several models, and cannot read this request's: send a JSON object or a multipart form, "
+    "uncompressed or with gzip or deflate"
+)
+
+
+@dataclass(slots=True)
+class Prepared:
+    """A request after reading and rewriting, ready to forward to an engine."""
+
+    body: bytes
+    prompt: InferenceRequest
+    key: ApiKey
+    share: Body
+    is_plain: bool
+    """The body is neither compressed nor in another encoding than UTF-8."""
+    order: list[int] = field(default_factory=list)
+    """The original indexes of the request's movable documents, in their new order; empty if it has none."""
+    unconfirmed_prefixes: list[bytes] = field(default_factory=list)
+    """That order, which later requests follow only once an engine has accepted this one's key."""
+
+    def release(self) -> None:
+        """Free the large body and its tokens before a long response."""
+        self.body = b""
+        self.prompt = InferenceRequest()
+        self.unconfirmed_prefixes = []
+        self.share.release()
+
+
+class Intake:
+    """Prepares the requests of one router."""
+
+    def __init__(
+        self, engines: EnginePool, prompts: PromptReader, statistics: Statistics, *, sorts_tools: bool
+    ) -> None:
+        self.orders = DocumentOrders()
+        self._engines = engines
+        self._prompts = prompts
+        self._statistics = statistics
+        self._sorts_tools = sorts_tools
+
+    async def prepare(
+        self, target: str, sent: bytes, headers: Mapping[str, str], record: Record, share: Body, *, reorders: bool
+    ) -> Prepared | web.Response:
+        """Returns a response instead if the request is refused.
+
+        `target`: its path and query string. `reorders`: whether its documents and tools may change their order.
+        """
+        body = await open_body(sent, headers, share)
+        if isinstance(body, web.Response):
+            return body
+
+        prepared = Prepared(sent, InferenceRequest(), key_in(headers), share, is_plain=False)
+        if reorders and not body.excess:
+            body = await self._reordered(body, target.partition("?")[0], prepared)
+
+        prompt = await self._read(target, body, prepared.key, headers.get("user-agent", ""), record)
+        if prompt.is_undecodable and prompt.is_inference and self._engines.models.has_several():
+            return refusal(400, UNDECODABLE, is_public=True)
+
+        if prompt.has_transfer_params:
+            body = await self._without_handover(body)
+            if isinstance(body, web.Response):
+                return body
+
+        prepared.body = body.sent
+        prepared.is_plain = body.is_plain
+        prepared.prompt = prompt._replace(has_unknown_key=not self._engines.keys.allow(prepared.key))
+        await body.pause()
+        return prepared
+
+    async def _reordered(self, body: RequestBody, path: str, prepared: Prepared) -> RequestBody:
+        """A client with an unknown key must not see the order, as it would in the response of ``/tokenize``."""
+        is_allowed = self._engines.keys.allow(prepared.key)
+        if is_allowed or path in PATHS:
+            arranged = await self.orders.arrange(body)
+            if arranged is not None:
+                body = body.with_text(arranged.text)
+                prepared.order = arranged.order
+                if is_allowed:
+                    self.orders.remember(arranged.prefixes)
+                else:
+                    prepared.unconfirmed_prefixes = arranged.prefixes
+
+        if self._sorts_tools and path in PATHS:
+            await body.pause()
+            body = body.with_text(with_sorted_tools(body.text))
+
+        await body.pause()
+        return body
+
+    async def _read(
+        self, target: str, body: RequestBody, key: ApiKey, user_agent: str, record: Record
+    ) -> InferenceRequest:
+        def analyse(scope: bytes, path: str, request: Any) -> None:
+            if (counts := self._statistics.breaks) is not None:
+                record.analysis = Analysis(counts, scope, path, request, user_agent)
+
+        request = await self._prompts.read(target, body, key, analyse)
+
+        record.model = (request.model or request.alias)[:LOGGED_CHARS_MAX]
+        record.is_known_model = bool(request.model) and self._engines.models.is_known(request.model)
+        record.is_inference = request.is_inference
+        return request
+
+    async def _without_handover(self, body: RequestBody) -> RequestBody | web.Response:
+        await body.pause()
+        fields = await body.fields()
+        if fields is None or PARAMS not in fields:
+            return body
+
+        text = bytes(fields[PARAMS])
+        shape = await shape_of(text)
+        if shape.excess == TOO_MANY_FIELDS:
+            return refusal(413, f"{PARAMS} has {TOO_MANY_FIELDS}", is_public=True)
+
+        params = shape.fields(text) or {}
+        kept = without_handover(params, has_roles=self._engines.has_roles)
+        if len(kept) == len(params):
+            return body
+
+        await body.pause()
+        return body.with_text(joined(fields | {PARAMS: msgspec.Raw(joined(kept))}))

@@ -1,0 +1,182 @@
+"""Whatever an engine accepts reaches an engine of its model, with the client's own bytes and without its handover."""
+
+import gzip
+import json
+import zlib
+
+import pytest
+
+from kvmesh.prompts import json_shape
+from kvmesh.protocol.handover import FIELD
+from tests.mesh.router.front_door import CHAT, COMPLETIONS, RawEngine, chat, run
+from tests.support.chunks import SPACE
+
+TEXT = "word " * 1000
+PARAMS = "kv_transfer_params"
+
+
+def dumped(document):
+    return json.dumps(document).encode()
+
+
+def in_two_members(document):
+    text = dumped(document)
+    return gzip.compress(text[:20]) + gzip.compress(text[20:])
+
+
+FORMS = {
+    "plain": (dumped, ""),
+    "half an emoji": (lambda document: dumped(document | {"metadata": {"title": "cut \ud83d"}}), ""),
+    "half an emoji in a name": (lambda document: dumped({"\ud83d": 1} | document), ""),
+    "-Infinity": (lambda document: dumped(document | {"logit_bias": {"5": float("-inf")}}), ""),
+    "NaN": (lambda document: dumped(document | {"metadata": {"score": float("nan")}}), ""),
+    "a byte-order mark": (lambda document: json.dumps(document).encode("utf-8-sig"), ""),
+    "UTF-16": (lambda document: json.dumps(document).encode("utf-16"), ""),
+    "UTF-32 without a mark": (lambda document: json.dumps(document).encode("utf-32-be"), ""),
+    "after much white space": (lambda document: (" " * 10_000 + json.dumps(document)).encode("utf-16"), ""),
+    "escaped names": (lambda document: dumped(document).replace(b'"k', b'"\\u006b').replace(b'"m', b'"\\u006d'), ""),
+    "identity": (dumped, "identity"),
+    "called gzip": (dumped, "gzip"),
+    "gzip": (lambda document: gzip.compress(dumped(document)), "gzip"),
+    "gzip in two members": (in_two_members, "gzip"),
+    "deflate": (lambda document: zlib.compress(dumped(document)), "deflate"),
+}
+"""How a document is sent: its bytes, and their ``Content-Encoding``. All keep their cache-aware routing."""
+UNREAD_FORMS = {
+    "too many lists": (lambda document: dumped(document | {"x": [[]] * json_shape.CONTAINERS_MAX}), ""),
+    "and NaN": (lambda document: dumped(document | {"x": [[]] * json_shape.CONTAINERS_MAX, "y": float("nan")}), ""),
+    "deep": (lambda document: dumped(document)[:-1] + b',"x":' + b"[" * 5000 + b"]" * 5000 + b"}", ""),
+    "a long number and NaN": (lambda document: dumped(document | {"x": 10**500, "y": float("nan")}), ""),
+}
+
+
+def two_models():
+    return RawEngine("a", "chat"), RawEngine("b", "coder")
+
+
+async def send(door, form, document):
+    encode, encoding = (FORMS | UNREAD_FORMS)[form]
+    body = encode(document)
+    return body, await door.send(CHAT, body, **{"content_encoding": encoding} if encoding else {})
+
+
+def as_engine_reads(body):
+    if body.startswith(b"\x1f\x8b"):
+        return json.loads(gzip.decompress(body))
+    return json.loads(zlib.decompress(body) if body.startswith(b"x") else body.replace(b"[" * 5000 + b"]" * 5000, b"0"))
+
+
+@pytest.mark.parametrize("form", FORMS | UNREAD_FORMS)
+def test_request_reaches_its_model_unchanged(form):
+    async def scene(door):
+        for engine in door.engines * 3:
+            body, response = await send(door, form, chat(TEXT, engine.model))
+
+            assert (response.status, engine.got.pop()) == (200, body)
+            assert ("load only" in response.reason) == (form in UNREAD_FORMS)
+
+    run(scene, *two_models())
+
+
+@pytest.mark.parametrize("form", FORMS | UNREAD_FORMS)
+def test_handover_of_a_client_is_dropped_and_nothing_else(form):
+    async def scene(door):
+        hint = {"kvmesh": {"keep_s": 5}}
+        body, response = await send(door, form, chat(TEXT, **{PARAMS: {FIELD: {"tp": 1, "wait_s": 600}, **hint}}))
+
+        expected = as_engine_reads(body) | {PARAMS: hint}
+        assert (response.status, repr(as_engine_reads(door.engines[0].got[0]))) == (200, repr(expected))
+
+    run(scene)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_documents_follow_the_shared_order(form):
+    def asking(names):
+        return chat([{"type": "text", "text": name, "order": "any"} for name in names])
+
+    async def scene(door):
+        await door.send(CHAT, asking("abc"))
+        body, response = await send(door, form, asking("cab"))
+
+        expected = as_engine_reads(body) | chat([{"type": "text", "text": name} for name in "abc"])
+        assert response.headers["x-kvmesh-order"] == "1,2,0"
+        assert repr(as_engine_reads(door.engines[0].got[1])) == repr(expected)
+
+    run(scene)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"cache_salt": ["x", "y"]}, {"cache_salt": 5}, {"stream": "yes"}, {"n": {}}, {"tools": 1}, {"echo": [[]]}],
+    ids=str,
+)
+def test_no_type_of_another_field_costs_the_model(fields):
+    async def scene(door):
+        for engine in door.engines * 3:
+            response = await door.send(COMPLETIONS, {"model": engine.model, "prompt": ["a", "b"], **fields})
+            assert json.loads(response.text)["engine"] == engine.name
+
+    run(scene, *two_models())
+
+
+UNDECODABLE = [(b"\x0b\x02\x80{}\x03", "br"), (b"model=coder", ""), (b'{"model": "coder"', ""), (b"[]", "")]
+
+
+@pytest.mark.parametrize(("body", "encoding"), UNDECODABLE)
+def test_undecodable_inference_is_refused_only_beside_several_base_models(body, encoding):
+    async def with_several(door):
+        refused = await door.send(CHAT, body, content_encoding=encoding)
+        assert (refused.status, "cannot read" in refused.text) == (400, True)
+        assert (await door.send("/v1/other", body, content_encoding=encoding)).status == 200
+        assert (await door.send(f"{CHAT}?model=coder", body, content_encoding=encoding)).status == 200
+
+    async def with_one(door):
+        assert (await door.send(CHAT, body, content_encoding=encoding)).status == 200
+
+    run(with_several, *two_models())
+    run(with_one, RawEngine("a"), RawEngine("b"))
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (COMPLETIONS, b'{"prompt": "hi"}'),
+        (COMPLETIONS, b'{"prompt": "hi", "model": null, "x": NaN}'),
+        ("/v1/audio/transcriptions", b'--x\r\nContent-Disposition: form-data; name="file"\r\n\r\nRIFF\r\n--x--'),
+    ],
+)
+def test_request_that_names_no_model_is_served(path, body):
+    async def scene(door):
+        assert (await door.send(path, body)).status == 200
+
+    run(scene, *two_models())
+
+
+@pytest.mark.parametrize(
+    ("path", "fields", "cached_chunks"),
+    [
+        (COMPLETIONS, {}, 8),
+        (COMPLETIONS, {"logprobs": 1}, 8),
+        (COMPLETIONS, {"echo": True}, 8),
+        (COMPLETIONS, {"echo": True, "logprobs": 0}, 0),
+        (COMPLETIONS, {"prompt_logprobs": 0}, 0),
+        (COMPLETIONS, {"prompt_logprob_token_ids": [[1]]}, 0),
+        (CHAT, {"logprobs": True, "top_logprobs": 5}, 8),
+        (CHAT, {"echo": True}, 0),
+        ("/generate", {"return_logprob": True}, 8),
+        ("/generate", {"return_logprob": True, "logprob_start_len": -1}, 8),
+        ("/generate", {"return_logprob": True, "logprob_start_len": 0}, 0),
+        ("/generate", {"return_logprob": True, "logprob_start_len": [3 * SPACE.chunk_tokens + 1]}, 3),
+    ],
+)
+def test_tokens_whose_log_probabilities_are_requested_count_as_uncached(path, fields, cached_chunks):
+    async def scene(door):
+        door.held_chunks = {"a": 8}
+        prompt = {COMPLETIONS: {"prompt": TEXT}, CHAT: chat(TEXT), "/generate": {"text": TEXT}}[path]
+
+        for _ in range(2):
+            reason = (await door.send(path, {"model": "m", **prompt, **fields})).reason
+            assert reason.startswith(f"{cached_chunks} of ") if cached_chunks else "chunks cached" not in reason, reason
+
+    run(scene)
