@@ -33,7 +33,11 @@ SECTIONS = {
     },
     "Transfers": {"wire": "benchmarks.transfer.wire", "wide": "benchmarks.transfer.core_scaling"},
     "Disk": {"disk": "benchmarks.storage.disk"},
-    "Router": {"router": "benchmarks.router.overhead", "conversations": "benchmarks.router.conversations"},
+    "Router": {
+        "router": "benchmarks.router.overhead",
+        "conversations": "benchmarks.router.conversations",
+        "bodies": "benchmarks.router.bodies",
+    },
     "Agent and cluster index": {
         "local": "benchmarks.storage.local",
         "keys": "benchmarks.storage.keys",
