@@ -13,6 +13,7 @@ from kvmesh.keys.prompts import prompt_chain
 from kvmesh.prompts.body import CHAT, COMPLETIONS, PATHS, RESPONSES
 from kvmesh.routing.loads import LOAD_FRESH_S
 from tests.sglang.servers import PAGE, SGLang, save_model, text, words
+from tests.support.odd_bodies import forms_that_both_serve, post
 from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm.routed import Recorder, found_share
@@ -186,6 +187,16 @@ def test_router_keeps_all_turns_of_a_chat_on_one_node(lab, more):
                 wait_until(lambda name=name: not queue_s(lab, name), 10, "it is idle")
             time.sleep(2 * LOAD_FRESH_S)  # the router polls the engines' load every LOAD_FRESH_S
         assert len(nodes) == 1
+
+
+def test_router_reads_each_body_that_sglang_accepts(lab):
+    document = {"model": "m", "messages": [{"role": "user", "content": words(300)}], "max_tokens": 1}
+    accepted = forms_that_both_serve(lab.plain.url + CHAT, lab.router + CHAT, document)
+    assert {"plain", "identity", "too many lists"} <= set(accepted)
+
+    batch = {"model": "m", "prompt": [words(300), words(300)], "cache_salt": ["x", "y"], "max_tokens": 1}
+    status, headers, _ = post(lab.router + COMPLETIONS, json.dumps(batch))
+    assert (status, headers["x-kvmesh-reason"]) == (200, "load only; no namespace")
 
 
 def conversation(path, model):

@@ -6,48 +6,13 @@ import zlib
 
 import pytest
 
-from kvmesh.prompts import json_shape
 from kvmesh.protocol.handover import FIELD
 from tests.mesh.router.front_door import CHAT, COMPLETIONS, RawEngine, chat, run
 from tests.support.chunks import SPACE
+from tests.support.odd_bodies import FORMS, UNREAD_FORMS
 
 TEXT = "word " * 1000
 PARAMS = "kv_transfer_params"
-
-
-def dumped(document):
-    return json.dumps(document).encode()
-
-
-def in_two_members(document):
-    text = dumped(document)
-    return gzip.compress(text[:20]) + gzip.compress(text[20:])
-
-
-FORMS = {
-    "plain": (dumped, ""),
-    "half an emoji": (lambda document: dumped(document | {"metadata": {"title": "cut \ud83d"}}), ""),
-    "half an emoji in a name": (lambda document: dumped({"\ud83d": 1} | document), ""),
-    "-Infinity": (lambda document: dumped(document | {"logit_bias": {"5": float("-inf")}}), ""),
-    "NaN": (lambda document: dumped(document | {"metadata": {"score": float("nan")}}), ""),
-    "a byte-order mark": (lambda document: json.dumps(document).encode("utf-8-sig"), ""),
-    "UTF-16": (lambda document: json.dumps(document).encode("utf-16"), ""),
-    "UTF-32 without a mark": (lambda document: json.dumps(document).encode("utf-32-be"), ""),
-    "after much white space": (lambda document: (" " * 10_000 + json.dumps(document)).encode("utf-16"), ""),
-    "escaped names": (lambda document: dumped(document).replace(b'"k', b'"\\u006b').replace(b'"m', b'"\\u006d'), ""),
-    "identity": (dumped, "identity"),
-    "called gzip": (dumped, "gzip"),
-    "gzip": (lambda document: gzip.compress(dumped(document)), "gzip"),
-    "gzip in two members": (in_two_members, "gzip"),
-    "deflate": (lambda document: zlib.compress(dumped(document)), "deflate"),
-}
-"""How a document is sent: its bytes, and their ``Content-Encoding``. All keep their cache-aware routing."""
-UNREAD_FORMS = {
-    "too many lists": (lambda document: dumped(document | {"x": [[]] * json_shape.CONTAINERS_MAX}), ""),
-    "and NaN": (lambda document: dumped(document | {"x": [[]] * json_shape.CONTAINERS_MAX, "y": float("nan")}), ""),
-    "deep": (lambda document: dumped(document)[:-1] + b',"x":' + b"[" * 5000 + b"]" * 5000 + b"}", ""),
-    "a long number and NaN": (lambda document: dumped(document | {"x": 10**500, "y": float("nan")}), ""),
-}
 
 
 def two_models():
