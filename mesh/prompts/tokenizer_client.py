@@ -14,6 +14,7 @@ from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan, is_missing_route
 from kvmesh.prompts.upload import upload_of
 from kvmesh.prompts.vllm_release import VERSION, Release, release_in
 from kvmesh.transport.bounded import BoundedDict
+from kvmesh.transport.tracebacks import drop_tracebacks
 
 MISSING_ROUTE_S: Final = 60.0
 """How long to wait before retrying an HTTP endpoint that an engine does not have."""
@@ -43,6 +44,13 @@ class TokenizerClient:
 
     async def tokens(self, engine: str, plan: TokenPlan, headers: Mapping[str, str]) -> PromptTokens | None:
         """The tokens of a prompt, or None if the engine has no endpoint for that. Raises one of `NO_TOKENS`."""
+        try:
+            return await self._tokens(engine, plan, headers)
+        except (aiohttp.ClientError, TimeoutError) as error:
+            drop_tracebacks(error)
+            raise
+
+    async def _tokens(self, engine: str, plan: TokenPlan, headers: Mapping[str, str]) -> PromptTokens | None:
         if plan.depends_on_release:
             async with self._timeout(plan.size_bytes):
                 release = await self._release(engine, headers)
@@ -57,16 +65,14 @@ class TokenizerClient:
             try:
                 response = await self._post(engine + query.path, query.body, headers)
             except aiohttp.ClientResponseError as error:
+                drop_tracebacks(error)
                 refusal = error
                 continue
             if response is not None:
                 return plan.read(query, response)
 
         if refusal is not None:
-            try:
-                raise refusal
-            finally:
-                refusal = None  # break the cycle via the traceback, which would keep the request body alive
+            raise refusal
         return None
 
     def _timeout(self, size_bytes: int) -> AbstractAsyncContextManager[None]:

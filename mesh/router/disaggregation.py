@@ -13,7 +13,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 import aiohttp
@@ -25,6 +25,7 @@ from kvmesh.router.engine import Attempt
 from kvmesh.router.prefill_choice import Prefill
 from kvmesh.router.refusal import error_text
 from kvmesh.transport.throttle import ThrottledLog
+from kvmesh.transport.tracebacks import drop_tracebacks
 
 PARAMS: Final = "kv_transfer_params"
 USAGE_WAIT_S: Final = 1.0
@@ -90,6 +91,7 @@ class DisaggregatedRequest:
         fields: Fields = _fields.decode(body)
         prefill_body = _prefill_body(fields, path, expected.id)
         prefilling = self._prefilling = asyncio.ensure_future(self._ask_prefiller(to_prefiller, prefill_body))
+        prefilling.add_done_callback(_forget_cancellation)
         self._scope.callback(prefilling.cancel)
         self._scope.callback(self._log_refusal)
 
@@ -140,6 +142,7 @@ class DisaggregatedRequest:
                 self._judge_cancelled(attempt)
                 raise
             except (aiohttp.ClientError, TimeoutError, *_INVALID) as error:
+                drop_tracebacks(error)
                 fault = error_text(error)
                 if not is_own_fault(error):
                     attempt.broken = fault
@@ -195,6 +198,13 @@ def _is_expected(handover: Handover | None, expected: Handover) -> bool:
     if handover is None:
         return False
     return handover.tp == expected.tp and {chain.node for chain in handover.chains} == {expected.node}
+
+
+def _forget_cancellation(task: asyncio.Future[Any]) -> None:
+    """A cancelled task keeps its `CancelledError`, and so its frames and the request's body, until that is raised."""
+    if task.cancelled():
+        with suppress(asyncio.CancelledError):
+            task.result()
 
 
 def _abandon(decoding: asyncio.Future[Begun]) -> None:

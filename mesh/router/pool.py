@@ -38,6 +38,7 @@ from kvmesh.routing import parameters
 from kvmesh.routing.node_load import NO_LOAD, NO_REPORT, NodeLoad
 from kvmesh.routing.sleep import SLEEP_FRESH_S, SleepProbe
 from kvmesh.transport.throttle import ThrottledLog
+from kvmesh.transport.tracebacks import drop_tracebacks
 
 CHECK_INTERVAL_S: Final = 5.0
 CHECK_INTERVAL_MIN_S: Final = 0.2
@@ -414,6 +415,7 @@ class EnginePool:
                 status = answer.status
             fault = f"status {status}" if status in FAILED else ""
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:  # an agent may report any URL
+            drop_tracebacks(error)
             if is_own_fault(error):
                 return
             fault = error_text(error)

@@ -16,6 +16,7 @@ import aiohttp
 from kvmesh.prompts.tokenizer_client import MISSING_ROUTE_S
 from kvmesh.protocol.engine_sleep import SLEEP_PATHS, says_asleep
 from kvmesh.routing.loads import SILENT_S
+from kvmesh.transport.tracebacks import drop_tracebacks
 
 SLEEP_FRESH_S: Final = 1.0
 SLEEP_TIMEOUT: Final = aiohttp.ClientTimeout(total=0.5)
@@ -66,7 +67,8 @@ class SleepProbe:
         try:
             async with session.get(url, timeout=SLEEP_TIMEOUT, allow_redirects=False) as response:
                 is_asleep = says_asleep(path, response.status, await response.content.read(256))
-        except (aiohttp.ClientError, TimeoutError, ValueError):
+        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
+            drop_tracebacks(error)
             self._set_due_at(url, time.monotonic() + SILENT_S)
             return
 

@@ -71,7 +71,8 @@ class Lanes:
         self._threads = threads
         self._reads = [0] * len(threads)
         """The number of reads in progress on each lane."""
-        self._dealt: dict[BulkRead, list[tuple[int, BulkRead]]] = {}
+        self._dealt: dict[BulkRead, dict[int, BulkRead]] = {}
+        """The running parts of each read, by lane."""
 
     def start(self, read: BulkRead) -> None:
         """Start a read. `read.on_ended` is always called eventually."""
@@ -81,15 +82,15 @@ class Lanes:
             first_lane = min(range(len(self._threads)), key=self._reads.__getitem__)
 
         reports = _Reports(read)
-        parts = [(lane, self._part(read, lane, share, reports)) for lane, share in enumerate(shares, first_lane)]
+        parts = {lane: self._part(read, lane, share, reports) for lane, share in enumerate(shares, first_lane)}
         self._dealt[read] = parts
-        for lane, part in parts:
+        for lane, part in parts.items():
             self._reads[lane] += 1
             self._threads[lane].start(part)
 
     def cancel(self, read: BulkRead) -> None:
         """Cancel the read on all its lanes if it is still running. `read.on_ended` is called once it has stopped."""
-        for lane, part in self._dealt.get(read, ()):
+        for lane, part in self._dealt.get(read, {}).items():
             self._threads[lane].cancel(part)
 
     async def stop(self) -> None:
@@ -106,14 +107,13 @@ class Lanes:
         def ended() -> None:
             self._reads[lane] -= 1
             parts = self._dealt[read]
-            parts.remove((lane, part))
+            del parts[lane]
             if not parts:
                 del self._dealt[read]
                 reports.flush()
                 read.on_ended()
 
-        part = BulkRead(read.address, [read.wants[index] for index in share], read.ends_s, landed, ended, read.loss)
-        return part
+        return BulkRead(read.address, [read.wants[index] for index in share], read.ends_s, landed, ended, read.loss)
 
 
 def _deal(wants: Sequence[Want], lanes: int) -> list[list[int]]:
