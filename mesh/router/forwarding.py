@@ -22,6 +22,7 @@ from kvmesh.router.relay import relay
 from kvmesh.router.response_reader import PARSED_BYTES_MAX
 from kvmesh.router.tagging import tagged, with_rank
 from kvmesh.router.usage import UsageCorrector
+from kvmesh.transport.tracebacks import drop_tracebacks
 
 HOLD_S: Final = 5.0
 """How long the events before a stream's first output are held back, so that the request can still be retried."""
@@ -128,6 +129,7 @@ async def pass_on(
                 else:
                     await _with_corrected_usage(answer, data, response, attempt, usage)
         except (aiohttp.ClientError, ConnectionError, GivenUpError) as error:  # abort, so the client sees it
+            drop_tracebacks(error)
             if isinstance(error, aiohttp.ClientPayloadError | GivenUpError):
                 attempt.broken = "an incomplete response"
             if request.transport is not None:

@@ -18,6 +18,7 @@ from aiohttp import web
 from kvmesh.router.connections import HOST_GONE_S, UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.engine import Attempt, Engine
 from kvmesh.router.refusal import error_text, refusal
+from kvmesh.transport.tracebacks import drop_tracebacks
 
 TRIES_MAX: Final = 2
 """A request is given up after failing at this many engines, since it may be what crashes them."""
@@ -79,6 +80,7 @@ class Tries:
 
     def broke(self, attempt: Attempt, error: Exception) -> web.Response | None:
         """Record an attempt that raised `error`. Returns an error response for the client if a retry would not help."""
+        drop_tracebacks(error)
         if isinstance(error, aiohttp.WSServerHandshakeError):
             return refusal(max(error.status, 400), f"{attempt.engine.node} refused the WebSocket: {error.message}")
         if is_own_fault(error):
