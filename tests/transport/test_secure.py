@@ -264,6 +264,24 @@ def test_modified_replayed_reordered_or_reflected_curve_frame_is_refused() -> No
         end_of(True).decrypt(0, first)
 
 
+@pytest.mark.parametrize("sender", ["caller", "node"])
+@pytest.mark.parametrize("dropped", [0, 1, 2, 3])
+def test_dropped_frame_of_a_call_ends_the_connection(sender: str, dropped: int) -> None:
+    client, server = CurveClient(keys(ONE), for_calls=True), CurveServer(keys(ONE))
+    shake(client, server)
+    sending, receiving = client.frame_cipher, server.frame_cipher
+    if sender == "node":
+        sending, receiving = receiving, sending
+    assert sending is not None
+    assert receiving is not None
+    frames = [sending.encrypt(0, b"%d" % number)[2:] for number in range(5)]
+
+    for number in range(dropped):
+        assert receiving.decrypt(0, frames[number]) == (0, b"%d" % number)
+    with pytest.raises(ZmtpError, match="missing"):
+        receiving.decrypt(0, frames[dropped + 1])
+
+
 # --- whole transports ------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("clear", [False, True])
 def test_nodes_with_the_same_cluster_key_can_call_and_read_chunks(clear: bool) -> None:

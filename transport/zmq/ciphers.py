@@ -41,6 +41,8 @@ BYTES_PER_KEY: Final = 256 * GIB
 ENCRYPTED_AT_ONCE_BYTES: Final = 2 * MIB
 """Records are encrypted until they have this many bytes, and then sent together."""
 MESSAGE: Final = b"\x07MESSAGE"
+FIRST_NONCE: Final = 3
+"""The nonce of our first message: higher than any that either end uses in the handshake."""
 BOX_FLAGS: Final = {b"\0": 0, b"\1": MORE, b"\2": COMMAND}
 """ZMTP's flags for the first byte of a decrypted frame."""
 
@@ -153,7 +155,11 @@ class _Keys:
 
 
 class CurveFrameCipher(FrameCipher):
-    """Encrypts each frame in CURVE's own MESSAGE format."""
+    """Encrypts each frame in CURVE's own MESSAGE format.
+
+    Each frame must have the next nonce, so that none can be dropped unnoticed. Only the first has a choice: libzmq
+    continues from its handshake, and kvmesh starts at `FIRST_NONCE`.
+    """
 
     def __init__(self, shared: bytes, *, as_server: bool, peer_nonce: int) -> None:
         self._shared = shared
@@ -163,20 +169,20 @@ class CurveFrameCipher(FrameCipher):
         else:
             self._our_prefix = b"CurveZMQMESSAGEC"
             self._peer_prefix = b"CurveZMQMESSAGES"
-        self._peer_nonce = peer_nonce
-        self._nonce = 3  # higher than any nonce that either end uses in the handshake
+        self._next_peer_nonces: tuple[int, ...] = (peer_nonce + 1, max(peer_nonce + 1, FIRST_NONCE))
+        self._nonce = FIRST_NONCE
 
     def decrypt(self, flags: int, body: bytes) -> tuple[int, bytes]:
         short_nonce = body[8:16]
         nonce = int.from_bytes(short_nonce, "big")
-        if flags & ~LONG or not body.startswith(MESSAGE) or nonce <= self._peer_nonce:
-            raise ZmtpError("a message is out of order, or not encrypted")
+        if flags & ~LONG or not body.startswith(MESSAGE) or nonce not in self._next_peer_nonces:
+            raise ZmtpError("a message is missing, out of order, or not encrypted")
 
         try:
             plain = nacl.crypto_box_open_afternm(body[16:], self._peer_prefix + short_nonce, self._shared)
         except CryptoError:
             raise ZmtpError("a message failed authentication") from None
-        self._peer_nonce = nonce
+        self._next_peer_nonces = (nonce + 1,)
 
         inner_flags = BOX_FLAGS.get(plain[:1])
         if inner_flags is None:
