@@ -10,12 +10,15 @@ from __future__ import annotations
 
 import functools
 import logging
-from typing import Annotated
+import re
+from typing import Annotated, Final
 
 import msgspec
 
 from kvmesh.protocol.messages import KEEP_S_MAX, LABEL_CHARS_MAX
 from kvmesh.store.label_table import UNREADABLE_LABEL
+
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 
 class Hint(msgspec.Struct, forbid_unknown_fields=True):
@@ -38,14 +41,17 @@ def hint_in(params: object, field: str, log: logging.Logger) -> Hint | None:
         return None
 
     try:
-        return msgspec.convert(given, Hint)
-    except msgspec.ValidationError as error:
-        _warn(log, field, str(error))
+        hint = msgspec.convert(given, Hint)
+        hint.label.encode()  # JSON can carry half an emoji, which the agent's messages cannot
+    except (msgspec.ValidationError, UnicodeEncodeError) as error:
+        _warn(log, field, f"{str(error)!r:.200}")  # it quotes the client's text
+    else:
+        return hint
 
     label = given.get("label") if isinstance(given, dict) else None
     if label in (None, ""):
         return None
-    if isinstance(label, str) and len(label) <= LABEL_CHARS_MAX:
+    if isinstance(label, str) and len(label) <= LABEL_CHARS_MAX and not _SURROGATE.search(label):
         return Hint(label=label)
     return Hint(label=UNREADABLE_LABEL)
 

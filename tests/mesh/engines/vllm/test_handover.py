@@ -42,6 +42,15 @@ def test_decode_request_missing_its_multimodal_inputs_logs_an_error(has_media, m
     assert [record.levelname for record in caplog.records] == ["ERROR"] * errors
 
 
+def test_clients_request_id_is_logged_in_one_short_line(caplog):
+    params = Handover(1, has_media=True).params()
+    log_unusable_handover(SimpleNamespace(request_id="x\nERROR" * 10_000, kv_transfer_params=params, mm_features=[]))
+
+    [line] = caplog.messages
+    assert line.isprintable()
+    assert len(line) < 500
+
+
 def test_handover_params_round_trip():
     handover = Handover(2, [Chain("tag", "node", 3)])
     assert handover_of(SimpleNamespace(kv_transfer_params=handover.params())) == handover

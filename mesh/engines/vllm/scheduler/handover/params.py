@@ -61,9 +61,9 @@ def log_unusable_handover(request: Any) -> None:
 
     if handover is not None and handover.has_media and not request.mm_features:
         log.error(
-            "request %r was prefilled with images, audio or video, and has reached this decode engine without them. "
-            "Its placeholders are computed as text, so its response is wrong: the proxy must send the media to both "
-            "engines",
+            "request %.200r was prefilled with images, audio or video, and has reached this decode engine without "
+            "them. Its placeholders are computed as text, so its response is wrong: the proxy must send the media to "
+            "both engines",
             request.request_id,
         )
 
