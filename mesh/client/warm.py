@@ -28,6 +28,7 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.prompts import prompt_chain
 from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, RESPONSES, Body, has_several_prompts, path_of
 from kvmesh.prompts.content import SYSTEM_ROLES
+from kvmesh.prompts.one_token import with_one_token
 from kvmesh.prompts.tokenizing import TokenPlan
 from kvmesh.protocol.messages import LABEL_CHARS_MAX
 from kvmesh.transport.errors import AgentUnavailableError, CallerError
@@ -46,13 +47,6 @@ ENGINE_TIMEOUT_S: Final = 3600.0
 """The timeout for one document. A million tokens take six minutes on eight H100s, and may queue behind others."""
 CHARS_PER_TOKEN: Final = 3
 """An estimate, for engines that do not count the tokens of a text."""
-UNWANTED: Final = frozenset(
-    {
-        "stream", "stream_options", "n", "best_of", "max_completion_tokens", "min_tokens", "logprobs", "top_logprobs",
-        "prompt_logprobs", "echo", "max_tokens", "max_output_tokens", "background", "store",
-    }
-)  # fmt: skip
-"""Fields of a logged request that concern its response, and are dropped."""
 
 Document = str | Mapping[str, Any]
 """A text, or the body of a request for inference."""
@@ -305,26 +299,37 @@ def _one_token(request: Mapping[str, Any], system: str) -> tuple[str, dict[str, 
 
     Adds `system` if the request has no system prompt. Raises `ValueError` if the request does not contain its prompt.
     """
-    body = {key: value for key, value in request.items() if key not in UNWANTED}
-    if body.get("previous_response_id"):
+    if request.get("previous_response_id"):
         raise ValueError("it continues a stored response, whose prompt is not in the request")
-    if "messages" not in body and "prompt" in body:
-        return COMPLETIONS, body | {"max_tokens": 1}
-    if "messages" not in body:
-        if "input" not in body:
+    if "messages" not in request and "prompt" in request:
+        return COMPLETIONS, with_one_token(request, COMPLETIONS)
+    if "messages" not in request:
+        if "input" not in request:
             raise ValueError("it has neither messages nor a prompt")
         instructions = {"instructions": system} if system else {}
-        return RESPONSES, instructions | body | {"max_output_tokens": 1, "store": False}
+        return RESPONSES, instructions | with_one_token(request, RESPONSES)
 
+    body = with_one_token(request, CHAT)
     try:
-        request = msgspec.convert(body, Body)
+        chat = msgspec.convert(body, Body)
     except msgspec.ValidationError:  # the engine will say what is wrong
-        return CHAT, body | {"max_tokens": 1}
-    if path_of(request) == MESSAGES:
+        return CHAT, body
+    if path_of(chat) == MESSAGES:
         system_field = {"system": system} if system else {}
-        return MESSAGES, system_field | body | {"max_tokens": 1}
+        return MESSAGES, system_field | _without_thinking_budget(body)
 
-    messages = request.messages
+    messages = chat.messages
     if system and messages and messages[0].get("role") not in SYSTEM_ROLES:
         body["messages"] = [{"role": "system", "content": system}, *messages]
-    return CHAT, body | {"max_tokens": 1}
+    return CHAT, body
+
+
+def _without_thinking_budget(body: dict[str, Any]) -> dict[str, Any]:
+    """vLLM refuses a budget that is not below ``max_tokens``. Thinking stays on, since SGLang's prompt depends on that.
+
+    The type "adaptive" has no budget, and gives the same prompt (``entrypoints/anthropic/serving.py`` of both).
+    """
+    thinking = body.get("thinking")
+    if isinstance(thinking, dict) and thinking.get("type") == "enabled":
+        return body | {"thinking": {"type": "adaptive"}}
+    return body

@@ -19,6 +19,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from kvmesh.prompts.one_token import with_one_token
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Handover, handover_in
 from kvmesh.router.connections import UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.engine import Attempt
@@ -33,10 +34,6 @@ USAGE_WAIT_S: Final = 1.0
 first, because the prefill engine needs one more engine step to respond."""
 _PREFILL_CACHED: Final = "remote_prefill_cached_tokens"
 """A field that vLLM adds to ``kv_transfer_params`` in a prefill response (``vllm/v1/core/sched/scheduler.py``)."""
-_ONE_TOKEN: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
-_DECODING_ONLY: Final = (
-    "stream_options", "min_tokens", "n", "best_of", "logprobs", "top_logprobs", "return_token_ids", "store", *_ONE_TOKEN
-)  # fmt: skip
 _INVALID: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 Begun = tuple[aiohttp.ClientResponse, bytes]
@@ -215,11 +212,7 @@ def _abandon(decoding: asyncio.Future[Begun]) -> None:
 
 def _prefill_body(fields: Fields, path: str, handover_id: str) -> bytes:
     """The request for the prefill engine: the same prompt, with one output token."""
-    request = {name: value for name, value in fields.items() if name not in _DECODING_ONLY} | {"stream": False}
-    if path == "/v1/responses":
-        request |= {"max_output_tokens": 1, "store": False}
-    else:
-        request |= {"max_tokens": 1}
+    request = with_one_token(fields, path) | {"stream": False}
     return _with_params(request, {"do_remote_decode": True, "do_remote_prefill": False, ID_FIELD: handover_id})
 
 

@@ -103,6 +103,26 @@ def test_warm_up_request_uses_the_api_endpoint_that_matches_its_format(request_,
     assert (found, {name: body[name] for name in fields}, "background" in body) == (path, fields, False)
 
 
+@pytest.mark.parametrize(
+    ("thinking", "sent"),
+    [
+        ({"type": "enabled", "budget_tokens": 8000}, {"type": "adaptive"}),
+        ({"type": "adaptive"}, {"type": "adaptive"}),
+        ({"type": "disabled"}, {"type": "disabled"}),
+    ],
+)
+def test_warm_up_request_has_no_thinking_budget_but_the_same_prompt(thinking, sent):
+    _, body = _one_token({"system": "own", "messages": HELLO, "max_tokens": 32000, "thinking": thinking}, "")
+    assert body == {"system": "own", "messages": HELLO, "max_tokens": 1, "thinking": sent}
+
+
+@pytest.mark.parametrize("prompt", [{"prompt": "x"}, {"messages": HELLO}])
+def test_warm_up_request_has_no_field_that_needs_a_removed_one(prompt):
+    logprobs = {"logprobs": True, "top_logprobs": 2, "logprob_token_ids": [1, 2]}
+    others = {"stream": True, "stream_options": {}, "n": 4, "use_beam_search": True, "min_tokens": 9}
+    assert _one_token(prompt | logprobs | others, "")[1] == prompt | {"max_tokens": 1}
+
+
 def trace(block=512, step=100.0, ids=lambda number: [0, 1, 100 + number], start=0):
     return [
         {"timestamp": start + number * step, "input_length": 3 * block - 3, "output_length": 9, "hash_ids": ids(number)}

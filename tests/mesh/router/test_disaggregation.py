@@ -83,6 +83,19 @@ def run(work, roles=("prefill", "decode"), space=SPACE):
     asyncio.run(main())
 
 
+def test_only_the_decoder_is_asked_for_log_probabilities():
+    """vLLM refuses ``logprob_token_ids`` without ``logprobs`` (``entrypoints/openai/completion/protocol.py``)."""
+
+    async def work(r):
+        await r.ask(logprobs=2, logprob_token_ids=[1, 2])
+        await wait_until_async(lambda: r.got(r.p), 10, "the prefill engine is asked")
+
+        assert r.got(r.p)[0].keys() == {"model", "prompt", "stream", "max_tokens", PARAMS}
+        assert r.got(r.d)[0]["logprob_token_ids"] == [1, 2]
+
+    run(work)
+
+
 @pytest.mark.parametrize("roles", [("prefill", "decode"), ("prefill", "both")], ids=str)
 def test_prefiller_and_decoder_are_asked_concurrently(roles):
     async def work(r):
