@@ -23,6 +23,8 @@ BYTES_PER_S_MIN: Final = 1e6
 """The lowest tokenization speed that the timeout allows for. An engine tokenizes 100,000 tokens, about 0.5 MB, in
 0.2 s; one that takes much longer is busy."""
 TIMEOUT_S_MAX: Final = 30.0
+INVALID: Final = (400, 422)
+"""The statuses with which engines refuse a conversation."""
 NO_TOKENS: Final = (aiohttp.ClientError, TimeoutError, ValueError, RecursionError)
 """The exceptions that mean a prompt could not be tokenized, because of either the engine or the request."""
 
@@ -71,9 +73,11 @@ class TokenizerClient:
             if response is not None:
                 return plan.read(query, response)
 
-        if refusal is not None:
-            raise refusal
-        return None
+        if refusal is None:
+            return None
+        if plan.has_media and refusal.status in INVALID:  # the template may refuse only the prefix
+            return plan.without_tokens()
+        raise refusal
 
     def _timeout(self, size_bytes: int) -> AbstractAsyncContextManager[None]:
         return timeout_without_lag(min(self._timeout_s + size_bytes / BYTES_PER_S_MIN, TIMEOUT_S_MAX))

@@ -12,8 +12,10 @@ If the conversion depends on vLLM's release, the caller first asks the engine fo
 cached: it costs little beside tokenizing, and an engine can be upgraded under the same URL.
 
 A request with media is not rendered, and only the messages before the first media are tokenized. Otherwise the engine
-would load each image twice. No I/O: `tokenizer_client` sends the queries on an event loop, and
-`kvmesh.client.engine_api` from a thread.
+would load each image twice. Some templates, such as Qwen3.5's, refuse messages without one from a user. So such a
+prefix gets a filler, whose tokens are cut off again.
+
+No I/O: `tokenizer_client` sends the queries on an event loop, and `kvmesh.client.engine_api` from a thread.
 """
 
 from __future__ import annotations
@@ -31,6 +33,9 @@ from kvmesh.prompts.conversation import Conversation, conversation_of
 from kvmesh.prompts.vllm_release import OLDEST, Release
 
 TOKENIZE: Final = "/tokenize"
+FILLER: Final = {"role": "user", "content": "."}
+FILLER_TOKENS_MAX: Final = 16
+"""An upper bound for the filler's text and the end of its turn. Its header is that of the real user message."""
 
 
 class PromptTokens(NamedTuple):
@@ -75,6 +80,9 @@ class TokenPlan:
         self.has_media = any(map(has_media, self._conversation.messages))
         self.size_bytes = len(body)
 
+        is_prefix = 0 < len(self._texts) < len(self._conversation.messages)
+        self._needs_filler = is_prefix and all(message["role"] != "user" for message in self._texts)
+
     @property
     def is_empty(self) -> bool:
         """Whether the request has no prompt at all."""
@@ -94,8 +102,12 @@ class TokenPlan:
         if isinstance(self._prompt, list):
             return PromptTokens(self._prompt)
         if self.has_media and not self._texts:
-            return self._prefix([])
+            return self.without_tokens()
         return None
+
+    def without_tokens(self) -> PromptTokens:
+        """The result for a prompt with media of which no prefix is tokenized: only its estimated length."""
+        return PromptTokens([], _new_tokens(self._conversation.messages), is_whole=False)
 
     def queries(self) -> Iterator[TokenQuery]:
         """The engine requests that can tokenize the prompt, in the order to try them (most exact first)."""
@@ -129,6 +141,8 @@ class TokenPlan:
         texts = _leading_texts(conversation)
         if len(texts) < len(conversation.messages):  # a prefix ends without a generation prompt
             conversation = conversation._replace(add_generation_prompt=False, continue_final_message=None)
+        if self._needs_filler:
+            texts.append(FILLER)
 
         query = Body(
             self._request.model,
@@ -143,11 +157,12 @@ class TokenPlan:
         return TokenQuery(TOKENIZE, msgspec.json.encode(query))
 
     def _prefix(self, token_ids: list[int]) -> PromptTokens:
-        """Build the result for a tokenized prefix. `more_tokens` counts only the omitted messages after the last
-        assistant message, since the earlier ones were already prefilled in the previous turn."""
+        """Build the result for a tokenized prefix."""
+        if self._needs_filler:
+            token_ids = token_ids[:-FILLER_TOKENS_MAX]
+
         left_out = self._conversation.messages[len(self._texts) :]
-        new = takewhile(lambda message: not is_answer(message), reversed(left_out))
-        return PromptTokens(token_ids, sum(map(estimated_tokens, new)), is_whole=not left_out)
+        return PromptTokens(token_ids, _new_tokens(left_out), is_whole=not left_out)
 
 
 def is_missing_route(status: int, response: bytes) -> bool:
@@ -159,3 +174,9 @@ def is_missing_route(status: int, response: bytes) -> bool:
 def _leading_texts(conversation: Conversation) -> list[Message]:
     """The messages before the first one with media, or of an unknown type."""
     return list(takewhile(lambda message: "role" in message and not has_media(message), conversation.messages))
+
+
+def _new_tokens(messages: list[Message]) -> int:
+    """The estimated tokens after the last assistant message. The earlier ones were prefilled in the previous turn."""
+    new = takewhile(lambda message: not is_answer(message), reversed(messages))
+    return sum(map(estimated_tokens, new))
