@@ -85,6 +85,8 @@ class StartedRequest(NamedTuple):
     loaded_tokens: int
     is_warm_up: bool = False
     label: str = ""
+    uncacheable_tokens: int = 0
+    """How many tokens at the prompt's end are prefilled whatever is cached, for their log probabilities."""
 
 
 class TaggedRequest(NamedTuple):
@@ -300,7 +302,8 @@ class Reporter:
         tokens = len(request.prompt.tokens)
         _, shards = space.shard
         # SGLang computes at least the last token, so a page that ends with that token does not count as a miss.
-        whole = [name.encode() for name in names[: (tokens - 1) // space.chunk_tokens]]
+        cacheable_tokens = tokens - max(request.uncacheable_tokens, 1)
+        whole = [name.encode() for name in names[: cacheable_tokens // space.chunk_tokens]]
         chains = [list(map(replace(space, shard=(rank, shards)).key_of, whole)) for rank in range(shards)]
 
         with self._link.use() as mesh:

@@ -173,7 +173,8 @@ class StepWatcher:
         tracked.has_started = True
         tracked.hint = hint_in(params, "custom_params", log)
         label = tracked.hint.label if tracked.hint else ""
-        self._reporter.send(StartedRequest(tracked.prompt, engine_tokens, loaded_tokens, marks_warm_up(params), label))
+        started = StartedRequest(tracked.prompt, engine_tokens, loaded_tokens, marks_warm_up(params), label)
+        self._reporter.send(started._replace(uncacheable_tokens=_uncacheable_tokens(request)))
 
     def _follow_pages(self, scheduler: Any, request: Any, tracked: _OpenRequest) -> None:
         """Let `PageLabels` name the request's pages. It begins again if a retraction has discarded the output."""
@@ -204,7 +205,7 @@ class StepWatcher:
         self._report_at = time.monotonic() + LOAD_INTERVAL_S
         self._reporter.starts_until = min(self._reporter.starts_until, time.monotonic() + LISTEN_S)
 
-        queue_tokens = scheduler.load_inquirer.get_num_waiting_uncached_tokens() + running_tokens
+        queue_tokens = _waiting_tokens(scheduler) + running_tokens
         running: set[int] = set()
         if batch is not None:
             running = {*map(id, scheduler.running_batch.reqs), *map(id, batch.reqs)}
@@ -275,6 +276,27 @@ def _data_parallel_rank() -> int:
     from sglang.srt.runtime_context import get_parallel
 
     return int(get_parallel().dp_rank or 0)
+
+
+def _uncacheable_tokens(request: Any) -> int:
+    """The prompt tokens whose log probabilities are wanted. SGLang reads no cache for them (``schedule_batch.py``)."""
+    start = int(getattr(request, "logprob_start_len", -1))
+    if start < 0 or not getattr(request, "return_logprob", False):
+        return 0
+    return max(len(request.origin_input_ids) - start, 0)
+
+
+def _waiting_tokens(scheduler: Any) -> int:
+    """The tokens that waiting requests have to prefill. Unless SGLang has matched their prefixes, it assumes the recent
+    hit rate for all, also for uncacheable tokens (``scheduler_components/load_inquirer.py``)."""
+    inquirer = scheduler.load_inquirer
+    tokens = int(inquirer.get_num_waiting_uncached_tokens())
+    uncacheable_tokens = sum(map(_uncacheable_tokens, scheduler.waiting_queue))
+
+    with contextlib.suppress(AttributeError):  # other releases may estimate in another way
+        if uncacheable_tokens and not inquirer.waiting_queue_prefix_matched():
+            tokens += round(uncacheable_tokens * inquirer.get_recent_cache_hit_rate())
+    return tokens
 
 
 def _free_tokens(scheduler: Any) -> int:

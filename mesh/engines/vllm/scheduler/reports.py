@@ -30,11 +30,12 @@ from kvmesh.engines.vllm.scheduler.health import EngineHealth
 from kvmesh.engines.vllm.scheduler.keeping import Keeping, send_keeping
 from kvmesh.engines.vllm.scheduler.lookups import LookupClient
 from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
-from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, is_warm_up
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, is_warm_up, reads_no_cache
 from kvmesh.engines.vllm.scheduler.saves import savers_of
 from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
+from kvmesh.keys.request_chain import RequestChain
 from kvmesh.protocol.engine_report import REPORT_BYTES_MAX, EngineReport, LoadTerms
 from kvmesh.protocol.handover import PrefillEnd, Role
 from kvmesh.protocol.prompt_tags import PromptTag
@@ -82,6 +83,7 @@ class ScheduledRequest(NamedTuple):
     is_warm_up: bool
     is_handover: bool
     label: str = ""
+    reads_cache: bool = True
 
 
 class TaggedRequest(NamedTuple):
@@ -120,6 +122,7 @@ def scheduled_report(tracker: RequestTracker, checkpoints: Checkpoints, *, hando
     if lookup is not None:
         reason = reason or lookup.reason
 
+    reads_cache = not reads_no_cache(request)
     return ScheduledRequest(
         lookup=lookup,
         live_checkpoints=checkpoints.live(tracker),
@@ -129,8 +132,9 @@ def scheduled_report(tracker: RequestTracker, checkpoints: Checkpoints, *, hando
         load_s=tracker.load_s,
         reason=reason,
         is_warm_up=is_warm_up(request),
-        is_handover=handovers and handover_of(request) is not None,
+        is_handover=handovers and reads_cache and handover_of(request) is not None,
         label=tracker.label,
+        reads_cache=reads_cache,
     )
 
 
@@ -339,7 +343,7 @@ class Reporter:
 
     def _send_request(self, mesh: Mesh, report: ScheduledRequest) -> None:
         fields = report._asdict()
-        del fields["lookup"], fields["live_checkpoints"]
+        del fields["lookup"], fields["live_checkpoints"], fields["reads_cache"]
         lookup = report.lookup
         slices = [] if lookup is None else self._lookups.all_slices(lookup)
         space = part = None
@@ -350,6 +354,9 @@ class Reporter:
 
         self._ask_peers(mesh, space)
         chains = [self._checkpoints.chain(cache, source.keys, report.live_checkpoints) for cache, source in slices]
+        if not report.reads_cache:  # the agent finds misses in the first chain, and labels all
+            chains.insert(0, RequestChain(()))
+
         mesh.report_request(
             space,
             [chain.keys for chain in chains],

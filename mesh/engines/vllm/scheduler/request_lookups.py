@@ -24,7 +24,7 @@ from kvmesh.engines.vllm.scheduler.lookups import QUEUE_HEAD_REQUESTS, LookupCli
 from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces, PrefixLookup
 from kvmesh.engines.vllm.scheduler.refresher import LookupRefresher
 from kvmesh.engines.vllm.scheduler.reports import Reporter, tagged_report
-from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, reads_no_cache
 from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.protocol.reasons import Reason
 
@@ -122,7 +122,7 @@ class RequestLookups:
             media,
             spaces,
             self._rate,
-            wants_load=self._settings.loads,
+            wants_load=self._settings.loads and not reads_no_cache(request),
             asked_at=self._clock(),
             tail_tokens=self._tail_tokens if has_tail else 0,
         )

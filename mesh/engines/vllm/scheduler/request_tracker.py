@@ -41,6 +41,12 @@ def is_warm_up(request: Any) -> bool:
     return marks_warm_up(getattr(request, "kv_transfer_params", None))
 
 
+def reads_no_cache(request: Any) -> bool:
+    """Whether vLLM discards a connector's hit, as for prompt log probabilities and token-level pooling."""
+    names = ("skip_reading_prefix_cache", "skip_reading_external_kv")  # renamed in vLLM 0.34
+    return any(getattr(request, name, False) for name in names)
+
+
 @dataclass(eq=False)
 class RequestTracker:
     """The connector's state for one unfinished vLLM request."""

@@ -27,6 +27,8 @@ class Request:
         self.extra_key = self.routing_key = None
         self.sampling_params = SimpleNamespace(custom_params=hint and {"kvmesh": hint})
         self.cached_tokens_device = self.cached_tokens_host = self.cached_tokens_storage = 0
+        self.return_logprob = False
+        self.logprob_start_len = -1
         self.is_finished = False
 
     def finished(self):

@@ -68,6 +68,8 @@ class Request:
     load_from: int = 0
     offers: int = 0
     session_id: str | None = None
+    skip_reading_prefix_cache: bool = False
+    skip_reading_external_kv: bool = False
 
     def __post_init__(self) -> None:
         self.num_prompt_tokens = len(self.all_token_ids)
@@ -340,6 +342,8 @@ class SimulatedVllm:
 
             computed, cached = prefix
             load = self.planner.get_num_new_matched_tokens(request, computed)
+            if request.skip_reading_prefix_cache or request.skip_reading_external_kv:
+                load = 0  # as in ``vllm/v1/core/sched/scheduler.py``
             if load is None:
                 return None
             assert load % self.pool.block_tokens == 0

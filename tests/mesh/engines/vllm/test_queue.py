@@ -166,6 +166,49 @@ def test_chunks_stored_after_the_last_lookup_have_miss_reason_late(pair, monkeyp
     assert [(miss["reason"], miss["chunks"]) for miss in pair.last_row(pair.b)["misses"]] == [("late", 6)]
 
 
+NO_CACHE_FLAGS = ["skip_reading_prefix_cache", "skip_reading_external_kv"]
+
+
+@pytest.mark.parametrize("flag", NO_CACHE_FLAGS)
+def test_request_that_reads_no_cache_is_queued_with_all_its_tokens(start, monkeypatch, flag):
+    start().answer(text(50))
+    engine, reports = start(), []
+    monkeypatch.setattr(engine.planner._reporter, "send", reports.append)
+
+    engine.ask(text(50), **{flag: True})
+    engine.wait_lookups()
+    engine.planner._reporter.report_load()
+    assert reports[0].queue_tokens == 50
+
+
+@pytest.mark.parametrize("pair", [{"shares": False}], indirect=True)
+@pytest.mark.parametrize("flag", NO_CACHE_FLAGS)
+def test_request_that_reads_no_cache_saves_its_chunks_but_fetches_and_misses_none(pair, monkeypatch, flag):
+    prefetches = []
+    monkeypatch.setattr(pair.b.planner._request_lookups.client, "prefetch", lambda *call: prefetches.append(call))
+
+    def score(engine):
+        engine.planner._request_lookups._is_prefilling = True  # so that an arrival would prefetch
+        request = engine.ask(text(50), 1, **{flag: True})
+        engine.planner.on_arrival(request, lambda: engine.spaces_of(""))
+        engine.wait_lookups()
+        engine.run()
+        return pair.last_row(engine)
+
+    for row in (score(pair.a), score(pair.b), score(pair.a)):
+        assert (sources(row), row["misses"]) == ({"computed": 50}, [])
+    assert prefetches == []
+    assert sources(pair.answer(pair.b, text(50))) == {"peer": 48, "computed": 2}
+
+
+def test_request_that_reads_no_cache_labels_its_chunks(pair):
+    hint = {"kvmesh": {"label": "ticket"}}
+    pair.answer(pair.a, text(50))
+    pair.answer(pair.a, text(50), skip_reading_prefix_cache=True, kv_transfer_params=hint)
+
+    assert pair.agents.mesh("a").purge(label="ticket", dry_run=True)["chunks"] == 50 // CHUNK
+
+
 def test_saved_prefill_time_uses_peer_rate_on_a_new_node_and_excludes_cache_warming(pair):
     pair.a.planner._rate.tokens_per_s = 1.0
     pair.answer(pair.a, text(50))
