@@ -36,6 +36,11 @@ class Notices:
         reason, remedy = split_remedy(message)
         self._add(REFUSAL, Notice(f"kvmesh does not share this engine's KV cache: {reason}", remedy, REFUSAL))
 
+    def refuse_model(self, reason: str) -> None:
+        """The connector shares nothing, because the model has nothing to share."""
+        remedy = "nothing to do; routers send it requests by load"
+        self._add(REFUSAL, Notice(f"this engine has no KV cache to share: {reason}", remedy, REFUSAL, is_expected=True))
+
     def set_private(self, reason: str, remedy: str) -> None:
         """The engine's weights may have changed, so it has a revision of its own."""
         self._add(PRIVATE, Notice(f"kvmesh shares no KV cache with other engines, since {reason}", remedy, PRIVATE))
@@ -76,4 +81,4 @@ def _shortened(notice: Notice) -> Notice:
     reason, remedy = (
         text[:TEXT_CHARS_MAX].encode(errors="replace").decode() for text in (notice.reason, notice.remedy)
     )
-    return Notice(reason, remedy, notice.kind)
+    return msgspec.structs.replace(notice, reason=reason, remedy=remedy)

@@ -14,6 +14,7 @@ from kvmesh.protocol.engine_report import REFUSAL, START_S
 from kvmesh.protocol.queries.features import level_of
 from kvmesh.protocol.responses.nodes import EngineRow
 from kvmesh.protocol.responses.problems import Problem, Severity
+from kvmesh.protocol.responses.stats import IS_ROUTER
 from kvmesh.routing.loads import is_loopback_url
 from kvmesh.routing.node_load import NO_LOAD
 from kvmesh.wording import counted, listed
@@ -33,11 +34,17 @@ HEADLESS_REMEDY: Final = (
 URL_REMEDY: Final = (
     "set the agent's --engine, or the connector's engine_url, to a URL by which routers reach that engine"
 )
+ROUTER_URL_REMEDY: Final = (
+    f"{URL_REMEDY}. If the router has taken the engine's port, as both default to 8000, give the router another --port"
+)
 
 
 def _connectors(state: ClusterState) -> Iterator[Problem]:
     for node in state.agents:
         for engine in state.engines_of(node):
+            if engine["state"] == "absent" and _is_router(state, node, engine["url"]):
+                continue  # `_router_verdicts` names the cause
+
             name = f"engine {engine['url'] or engine['model']}"
             if engine["state"] == "absent":
                 is_late = (state.agents[node].get("up_s") or 0.0) >= START_S
@@ -73,6 +80,12 @@ def _responds(state: ClusterState, node: str, engine: EngineRow) -> bool:
     return any(other.url == engine["url"] and other.state == "up" and other.base_models for other in pooled)
 
 
+def _is_router(state: ClusterState, node: str, url: str) -> bool:
+    """Whether a router has found itself at the URL of a node's engine."""
+    pooled = (pooled for pool in state.routers.values() for pooled in pool.engines if pooled.node == node)
+    return any(other.url == url and other.why == IS_ROUTER for other in pooled)
+
+
 def _has_left(state: ClusterState, node: str, engine: EngineRow) -> bool:
     """Whether an engine has exited in order. An agent up to 0.5.0 says so only in its statistics."""
     if level_of(state.agents[node]["meta"]):
@@ -88,7 +101,7 @@ def _notices(state: ClusterState) -> Iterator[Problem]:
             name = relayed.url if len(load.engines) > 1 and relayed.url else report.model
             for notice in report.notices:
                 evidence = f"{name}: {notice.reason}" if name else notice.reason
-                if notice.kind == REFUSAL:
+                if notice.kind == REFUSAL and not notice.is_expected:
                     yield problem("connector_refusal", [node], evidence, notice.remedy, "problem")
                 else:
                     yield problem("connector_warning", [node], evidence, notice.remedy, alerts=False)
@@ -190,6 +203,12 @@ def _router_verdicts(state: ClusterState) -> Iterator[Problem]:
             verdicts[pooled.node, pooled.url, pooled.state][router] = pooled
 
     for (node, url, verdict), by_router in verdicts.items():
+        looping = [router for router, pooled in by_router.items() if pooled.why == IS_ROUTER]
+        if looping:
+            evidence = f"{url} is no engine: it leads to router {listed(looping)}"
+            yield problem("wrong_engine_url", [node], evidence, ROUTER_URL_REMEDY, "problem")
+            continue
+
         pooled = by_router[min(by_router)]
         engine = running.get((node, url))
         if engine is None and _is_explained(state, node, url):

@@ -53,6 +53,8 @@ class Notice(msgspec.Struct, frozen=True, omit_defaults=True):
     remedy: str
     kind: str = ""
     """`REFUSAL`: the connector shares nothing. `PRIVATE`: since a weight update or reset, it shares with no other."""
+    is_expected: bool = False
+    """For a `REFUSAL`: the model has no KV cache to share, such as an encoder. So nothing is wrong."""
 
 
 class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):

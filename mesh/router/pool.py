@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
+from http import HTTPStatus
 from itertools import islice
 from math import inf
 from typing import Any, Final
@@ -25,6 +26,7 @@ from yarl import URL
 from kvmesh.limits import STALL_TIMEOUT_S_DEFAULT
 from kvmesh.loop_lag import LoopLag, timeout_without_lag
 from kvmesh.protocol.engine_report import REFUSAL
+from kvmesh.protocol.responses.stats import IS_ROUTER
 from kvmesh.router.api_keys import REFUSED, AcceptedKeys
 from kvmesh.router.connections import CONNECT_TIMEOUT_S, UNREACHABLE, address_of, is_cut_off, is_own_fault
 from kvmesh.router.engine import Engine
@@ -422,8 +424,10 @@ class EnginePool:
             is_gone = isinstance(error, UNREACHABLE)
             is_silent = is_cut_off(error)
 
-        if status == 404 and self._must_list_models(server):
-            fault = "status 404 for /v1/models: no API server has this URL; check --engine and engine_url"
+        if status == HTTPStatus.LOOP_DETECTED:
+            fault = IS_ROUTER
+        elif not (fault or cards) and self._must_list_models(server, status):
+            fault = f"/v1/models lists nothing (status {status}): no engine has this URL; check --engine and engine_url"
         if status == 200 and not has_changed:
             self._warn_of_missing_adapters(server, cards)
 
@@ -452,19 +456,22 @@ class EnginePool:
         if server.wants_key != self.keys.are_required:
             self.keys.are_required = any(engine.wants_key for engine in self._known.values())
 
-    def _must_list_models(self, server: Engine) -> bool:
-        """Whether a 404 for ``/v1/models`` shows that `server` is no API server, like SGLang's further hosts, which
-        answer only health checks (``launch_dummy_health_check_server``).
+    def _must_list_models(self, server: Engine, status: int) -> bool:
+        """Whether a response to ``/v1/models`` without a model shows that `server` is no API server. It may be a web
+        page, or one of SGLang's further hosts, which answer only health checks (``launch_dummy_health_check_server``).
 
-        A custom engine may lack that path. So this holds only if other servers list its model, or any model if it
-        reports none, and never for a ``--backend``.
+        A custom engine may lack that path. So this holds only if other servers list its model, and never for a
+        ``--backend``. If it reports no model, it takes a 404 while others list any. Other statuses say nothing about
+        a server that has listed models before: a proxy may limit its rate.
         """
-        if any(url == server.url for _, url in self._backends):
+        if status in (401, 403) or any(url == server.url for _, url in self._backends):
             return False
 
         listed = {model for engine in self._known.values() for model in engine.models}
         reported = (self.load_of(server) or NO_LOAD).serves
-        return not listed.isdisjoint(reported or listed)
+        if status == 404:
+            return not listed.isdisjoint(reported or listed)
+        return not server.models and not listed.isdisjoint(reported)
 
     def _set_models(self, engine: Engine, cards: list[ModelCard]) -> None:
         models = {card.id for card in cards}

@@ -147,6 +147,7 @@ class EngineLoads:
         `url`: where it accepts requests.
         `serves_all`, `role`: see `Mesh.tell_load`.
         """
+        rate = valid_rate(rate)
         if queue_tokens is None and not any((rate, serves, url, role, namespaces, report)):
             return
 

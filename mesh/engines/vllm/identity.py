@@ -62,6 +62,7 @@ _RARE_SETTINGS = (
     ("lora_config", "enable_tower_connector_lora"),
 )
 """Rarely used settings that change the KV cache, as (vLLM config section, field)."""
+NOTHING_TO_SHARE = "vLLM does not support prefix caching for this model or pooling type"
 
 
 class CacheShape(Protocol):
@@ -91,13 +92,10 @@ def unknown_release(vllm_version: str, error: Exception) -> str:
 
 
 def _unsupported_reason(config: Any, cache_config: Any) -> str | None:
+    if not config.model_config.is_prefix_caching_supported:  # first, because vLLM then turns prefix caching off
+        return NOTHING_TO_SHARE
     if not config.cache_config.enable_prefix_caching:
-        return (
-            "vLLM's prefix caching is off: start vLLM without --no-enable-prefix-caching, if this model supports "
-            "prefix caching"
-        )
-    if not config.model_config.is_prefix_caching_supported:
-        return "vLLM does not support prefix caching for this model or pooling type"
+        return "vLLM's prefix caching is off: start vLLM without --no-enable-prefix-caching"
 
     size = getattr(config.parallel_config, "prefill_context_parallel_size", 1)
     if size > 1:

@@ -1,9 +1,12 @@
 """The response to the *stats* query. docs/metrics.md explains the counters."""
 
-from typing import Any, NotRequired, TypedDict
+from typing import Any, Final, NotRequired, TypedDict
 
 from kvmesh.protocol.responses import Added, agent_stats
 from kvmesh.protocol.responses.agent_stats import Durations, TagStats
+
+IS_ROUTER: Final = "this URL leads back to the router"
+"""`RoutedEngine.why` if the router's health check has arrived at the router itself."""
 
 
 class TransportStats(TypedDict):

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import msgspec
 import pytest
+from aiohttp import web
 
 from kvmesh.fetch.rates import PeerPath
 from kvmesh.keys.descriptions import namespace_to_json
@@ -248,6 +249,24 @@ def test_engine_url_of_a_server_with_another_model(site):
     assert "serves embeddings, but" in evidence_of(site, "wrong_engine_url")
 
 
+@pytest.mark.parametrize("is_running", [True, False], ids=["the URL for clients", "the router has the engine's port"])
+def test_engine_url_of_the_router(site, is_running):
+    mesh = start_c(site, f"http://{site.routers['r'].addresses['proxy_address']}")
+    if is_running:
+        connect(mesh)
+
+    [problem] = listed(site, [("wrong_engine_url", "c")])
+    assert "is no engine: it leads to router r" in problem["evidence"]
+    assert "--port" in problem["remedy"]
+
+
+def test_engine_url_of_a_web_page(site):
+    page = site.add_engine("page", None)
+    page.handler = lambda *_: web.Response(text="<html>", content_type="text/html")
+    connect(start_c(site, page.url))
+    assert "no engine has this URL" in evidence_of(site, "engine_unreachable")
+
+
 @pytest.mark.parametrize(("flags", "says"), [(1, "only that one gets requests"), (2, "cannot be told apart")])
 def test_second_engine_on_a_host_without_engine_url(site, flags, says):
     connect(start_c(site, *(server(site) for _ in range(flags))))
@@ -408,3 +427,13 @@ def test_headless_ranks_that_spell_their_server_differently(site, has_url):
 
     [problem] = listed(site, [("engine_unreachable" if has_url else "no_engine_url", "c")])
     assert problem["remedy"] == engines.HEADLESS_REMEDY
+
+
+def test_infinite_prefill_rate_counts_as_unknown(site):
+    mesh = start_c(site, server(site))
+    connect(mesh, rate=float("inf"))
+    wait_routed(site, 3)
+
+    listed(site, [])
+    [candidate] = mesh.route(SPACE, [], tokens=100, nodes=["c"], will_send=False)["candidates"]
+    assert candidate["node"] == "c"

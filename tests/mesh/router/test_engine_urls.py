@@ -189,3 +189,42 @@ def test_url_without_a_model_list_is_down_unless_it_may_be_a_custom_engine(case,
             assert [engine.is_up for engine in pool.all() if engine.node == "n2"] == [is_up]
 
     asyncio.run(scene())
+
+
+@pytest.mark.parametrize("status", [200, 204, 400, 405, 429, 501])
+@pytest.mark.parametrize(
+    ("case", "is_up"), [("same model", False), ("no report", True), ("backend", True), ("own model", True)]
+)
+def test_any_response_without_models_is_no_engine_unless_it_may_be_a_custom_one(case, is_up, status):
+    async def scene():
+        async with StubEngine() as head, StubEngine() as other, aiohttp.ClientSession() as session:
+            other.handler = lambda *_: web.Response(status=status)
+            reports = [] if case == "no report" else [EngineReport()]
+            model = "custom" if case == "own model" else "m"
+            tables = {"n1": agent([head.url]), "n2": agent([other.url], *reports, model=model)}
+
+            pool = EnginePool(session, [("n2", other.url)] if case == "backend" else [])
+            pool.update_from_agents({name: table.load(time.monotonic(), {}) for name, table in tables.items()})
+            for server in pool.servers() * 2:
+                await pool.check_now(server, {})
+            assert [engine.is_up for engine in pool.all() if engine.node == "n2"] == [is_up]
+
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize(("status", "has_listed"), [(401, False), (403, False), (429, True)])
+def test_engine_that_withholds_its_models_stays_up(status, has_listed):
+    async def scene():
+        async with StubEngine() as head, StubEngine() as other, aiohttp.ClientSession() as session:
+            tables = {"n1": agent([head.url]), "n2": agent([other.url], EngineReport())}
+            pool = EnginePool(session, [])
+            pool.update_from_agents({name: table.load(time.monotonic(), {}) for name, table in tables.items()})
+            for server in pool.servers() if has_listed else ():
+                await pool.check_now(server, {})
+
+            other.handler = lambda *_: web.Response(status=status)
+            for server in pool.servers() * 2:
+                await pool.check_now(server, {})
+            assert [engine.is_up for engine in pool.all()] == [True, True]
+
+    asyncio.run(scene())

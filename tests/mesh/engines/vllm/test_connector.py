@@ -17,6 +17,7 @@ import pytest
 import torch
 
 import kvmesh.engines.vllm
+from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.engines.vllm.scheduler.arrivals import ARRIVALS_MAX
 from kvmesh.protocol.prompt_tags import PromptTag, with_tag
@@ -271,6 +272,30 @@ def test_unsupported_cache_disables_the_connector(
     monkeypatch.setattr("kvmesh.engines.vllm.identity.unsupported_reason", lambda *_: "its blocks are odd")
     _is_left_alone(start())
     assert "kvmesh does not share this engine's KV cache: its blocks are odd" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("is_supported", "expected"), [(False, ("connector_warning", False)), (True, ("connector_refusal", True))]
+)
+def test_prefix_cache_that_is_off_alerts_only_if_the_model_could_use_one(
+    start, agents, monkeypatch, is_supported, expected
+):
+    """vLLM itself turns prefix caching off for an encoder (``vllm/engine/arg_utils.py``)."""
+    unsupported_reason = identity.unsupported_reason
+
+    def with_cache_off(config, *others):
+        config.cache_config.enable_prefix_caching = False
+        config.model_config.is_prefix_caching_supported = is_supported
+        return unsupported_reason(config, *others)
+
+    monkeypatch.setattr(identity, "unsupported_reason", with_cache_off)
+    start()
+
+    problems = wait_until(agents.mesh("a").problems, 10, "it reports")
+    [problem] = [problem for problem in problems if "prefix caching" in problem["evidence"]]
+    assert (problem["cause"], problem["alerts"]) == expected
+    assert ("--no-enable-prefix-caching" in problem["remedy"]) == is_supported
+    assert any(problem["alerts"] for problem in problems) == is_supported
 
 
 def test_failure_to_start_worker_threads_disables_the_connector(
