@@ -327,7 +327,7 @@ def _one_token(request: Mapping[str, Any], system: str) -> tuple[str, dict[str, 
 def _without_thinking_budget(body: dict[str, Any]) -> dict[str, Any]:
     """vLLM refuses a budget that is not below ``max_tokens``. Thinking stays on, since SGLang's prompt depends on that.
 
-    The type "adaptive" has no budget, and gives the same prompt (``entrypoints/anthropic/serving.py`` of both).
+    The type "adaptive" has no budget, and gives the same prompt in both.
     """
     thinking = body.get("thinking")
     if isinstance(thinking, dict) and thinking.get("type") == "enabled":

@@ -279,7 +279,7 @@ def _data_parallel_rank() -> int:
 
 
 def _uncacheable_tokens(request: Any) -> int:
-    """The prompt tokens whose log probabilities are wanted. SGLang reads no cache for them (``schedule_batch.py``)."""
+    """The prompt tokens whose log probabilities are wanted. SGLang reads no cache for them."""
     start = int(getattr(request, "logprob_start_len", -1))
     if start < 0 or not getattr(request, "return_logprob", False):
         return 0
@@ -288,7 +288,7 @@ def _uncacheable_tokens(request: Any) -> int:
 
 def _waiting_tokens(scheduler: Any) -> int:
     """The tokens that waiting requests have to prefill. Unless SGLang has matched their prefixes, it assumes the recent
-    hit rate for all, also for uncacheable tokens (``scheduler_components/load_inquirer.py``)."""
+    hit rate for all, also for uncacheable tokens."""
     inquirer = scheduler.load_inquirer
     tokens = int(inquirer.get_num_waiting_uncached_tokens())
     uncacheable_tokens = sum(map(_uncacheable_tokens, scheduler.waiting_queue))

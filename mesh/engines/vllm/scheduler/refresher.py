@@ -72,6 +72,8 @@ class LookupRefresher:
         lookup = tracker.lookup
         if lookup is None or tracker.newer is not None or tracker.bypass or not lookup.done.is_set():
             return
+        if not lookup.wants_load:
+            return
 
         if age_s:
             age_s = lookup.fresh_s(age_s)

@@ -257,7 +257,7 @@ class Reporter:
         request = tracker.request
         lookup = tracker.lookup
         loadable = 0
-        if not request.num_computed_tokens and lookup is not None and self._settings.loads and not tracker.bypass:
+        if not request.num_computed_tokens and lookup is not None and lookup.wants_load and not tracker.bypass:
             if not lookup.done.is_set():
                 return None
             loadable = lookup.loadable_chunks * self._settings.chunk_tokens + lookup.tail_chunks * lookup.tail_tokens

@@ -3,6 +3,7 @@
 The tests run the connector's real code under `SimulatedVllm`, with real agents where the agent matters."""
 
 import itertools
+import threading
 
 import pytest
 
@@ -201,7 +202,12 @@ def test_request_that_reads_no_cache_saves_its_chunks_but_fetches_and_misses_non
     assert sources(pair.answer(pair.b, text(50))) == {"peer": 48, "computed": 2}
 
 
-def test_request_that_reads_no_cache_labels_its_chunks(pair):
+def test_request_that_reads_no_cache_labels_its_chunks(pair, monkeypatch):
+    """It waits for its chunk keys like any other, or it could finish without them."""
+    client = pair.a.planner._request_lookups.client
+    submit = client.submit
+    monkeypatch.setattr(client, "submit", lambda lookup: threading.Timer(0.05, submit, [lookup]).start())
+
     hint = {"kvmesh": {"label": "ticket"}}
     pair.answer(pair.a, text(50))
     pair.answer(pair.a, text(50), skip_reading_prefix_cache=True, kv_transfer_params=hint)
