@@ -44,7 +44,7 @@ def tools_of(request: Body) -> list[Message]:
 
 def effort_of(request: Body) -> Any:
     """The ``reasoning_effort``. For a template that cannot disable thinking, vLLM uses "low" in place of "none"."""
-    if isinstance(request.thinking, dict) and request.thinking.get("type") == "disabled":
+    if isinstance(request.thinking, dict) and request.thinking.get("type") in ("disabled", "between_tools"):
         return "none"
     return (request.output_config or {}).get("effort")
 

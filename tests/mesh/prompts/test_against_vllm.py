@@ -81,6 +81,11 @@ CASES = {
 }
 RELEASE = release_in(msgspec.json.encode({"version": vllm.__version__}))
 CASES |= {name: (RESPONSES, body) for name, body in tool_requests.accepted_by(RELEASE).items()}
+if RELEASE >= (0, 36):
+    CASES["messages with thinking between tools"] = (
+        MESSAGES,
+        {"messages": [HELLO], "thinking": {"type": "between_tools"}},
+    )
 
 
 @pytest.fixture(scope="module")
