@@ -27,6 +27,7 @@ DOCUMENT = {"machine": machine(), "rounds": 7, "figures": [{"benchmark": "wire",
 
 def test_every_benchmark_subject_is_listed_with_its_module() -> None:
     names = [
+        "bodies",
         "context",
         "conversations",
         "crossover",
