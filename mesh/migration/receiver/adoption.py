@@ -121,6 +121,7 @@ class Adopter:
                 if self.is_stopping:
                     return BoundedAdoptAnswer(is_stopping=True)
 
+                is_opening = self._has_loading_disk()  # it may finish during the fetch
                 fit, waits_for_disks = await self._make_room(query, now, on_saving)
                 offered = list(self.terms.within_shares(query.chunks[: fit.chunks], page_aligned(query.chunk_bytes)))
                 new = await self._adopt_chunks(query, offered, now)
@@ -139,7 +140,6 @@ class Adopter:
 
         answer = BoundedAdoptAnswer(chunks=count, has_failed=count < len(offered))
         if count == fit.chunks:
-            is_opening = any(disk.is_loading for disk in self._disk.opening)
             answer.is_full = fit.is_full and not is_opening
             answer.has_failed = fit.is_full and is_opening
             answer.is_at_bound = not (count or fit.is_full)
@@ -177,7 +177,14 @@ class Adopter:
             if fit.chunks or not fit.is_full or self._settings.is_cache_node:
                 return fit._replace(is_full=fit.is_full and self._settings.is_cache_node), True
 
+        if self._has_loading_disk():  # memory's victims would be lost, although the disk may soon have room for all
+            count = self._chunks_within(query, self._free_memory_bytes(query.chunk_bytes))
+            return Fit(count, [], is_full=count < len(query.chunks)), False
+
         return fitting_chunks(self._store, query, self._held.get, now), False
+
+    def _has_loading_disk(self) -> bool:
+        return any(disk.is_loading for disk in self._disk.opening)
 
     def _chunks_within(self, query: AdoptQuery, room_bytes: int) -> int:
         """How many of the first offered chunks are here already, or fit into `room_bytes`."""

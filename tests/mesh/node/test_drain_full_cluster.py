@@ -235,6 +235,26 @@ def test_drain_waits_for_a_volume_that_is_still_opening(start, agents):
     assert keys_on([cache]) == keys
 
 
+def test_peer_evicts_nothing_for_a_drain_while_its_disk_opens(start, agents, caplog):
+    cache, host = start("cache", (64,), memory=8, is_cache_node=True), start("host", memory=32)
+    keys = fill(host, 32, SEEDS)
+    cache.stop()
+    cache.settings["join"] = ("host",)
+
+    opening = held_up("load")
+    opening.__enter__()
+    cache.start(waits_for_disks=False)
+    own = chain(next(SEEDS), 8, SPACE)
+    put(cache.mesh, SPACE, own)
+    fill(cache, 0, SEEDS, age_s=100)
+    wait_for_indexes([cache, host])
+    with beside(host.mesh.drain):
+        agents.wait_for(lambda: "cannot fetch or store chunks" in caplog.text)
+        opening.__exit__(None, None, None)
+
+    assert keys_on([cache]) == keys | set(own)
+
+
 def test_peer_that_never_responds_does_not_hold_up_evictions_on_others(start, caplog):
     silent, peer, host = start("silent"), start("peer"), start("host")
     fill(peer, 16, SEEDS, age_s=100)
