@@ -27,6 +27,9 @@ QUEUE_KEPT_S: Final = 10.0
 """A queue report expires after this time: an engine that is silent for so long has most likely exited."""
 RATE_KEPT_S: Final = 600.0
 """How long a reported prefill rate stays valid. The rate depends on the model and the machine, not on the load."""
+RATE_MIN: Final = 1e-12
+RATE_MAX: Final = 1e18
+"""The range of prefill rates, in tokens per second: far wider than any engine's, but no sum or quotient overflows."""
 SERVED_KEPT_S: Final = 86_400.0
 """How long an engine's list of models stays valid. An idle engine reports nothing, but its chunks are still cached."""
 REPLACED_S: Final = 600.0
@@ -46,8 +49,8 @@ class ProcessId(NamedTuple):
 
 
 def valid_rate(rate: float | None) -> float | None:
-    """A client's prefill rate; None unless it is positive and finite."""
-    return rate if rate and 0 < rate < math.inf else None  # NaN is neither
+    """A client's prefill rate; None unless it is from `RATE_MIN` to `RATE_MAX`."""
+    return rate if rate and RATE_MIN <= rate <= RATE_MAX else None  # NaN fails both comparisons
 
 
 @dataclass(slots=True)

@@ -94,3 +94,14 @@ def test_records_of_ended_engines_go_after_a_day():
         table.ended(ProcessId(1, str(hour)))
 
     assert len(table._processes) == 24
+
+
+@pytest.mark.parametrize("rate", [1.7e308, 5e-324])
+def test_prefill_rate_that_would_overflow_is_ignored(rate):
+    """The sum of two such rates is infinite, or the time for a token is."""
+    table = EngineLoads()
+    table.tell_rate(ProcessId(1, "honest"), 0, 100.0)
+    for token in "ab":
+        table.tell_rate(ProcessId(1, token), 0, rate)
+
+    assert table.load(0, {}).prefill_tokens_per_s == 100.0
