@@ -209,7 +209,7 @@ install-newest = rm -rf .venv/newest/$(1); $(PIP) install --no-deps --target .ve
 	echo "==> $@: $$(basename .venv/newest/$(1)/$(1)-*.dist-info .dist-info)" >&2
 
 ##@ Test under faults
-.PHONY: sim fuzz soak test-model test-steady test-vm
+.PHONY: sim fuzz fuzz-parsers soak test-model test-steady test-vm
 
 sim: $(MADE)/dev $(MADE)/package ## discovery under random faults, in virtual time
 	@echo "==> sim: discovery in virtual time" >&2
@@ -218,6 +218,21 @@ sim: $(MADE)/dev $(MADE)/package ## discovery under random faults, in virtual ti
 fuzz: $(MADE)/dev $(MADE)/package ## gossip's decoders on 10 million mutated inputs
 	@echo "==> fuzz: mutated gossip packets and streams" >&2
 	@$(BIN)/python -m tests.fuzz $(or $(ARGS),--inputs 10000000)
+
+# Each harness runs even if an earlier one has found a bug. Those that reach the C modules then run under sanitizers.
+FUZZ_PARSERS := $(BIN)/python -m tests.fuzz.parsers
+fuzz-parsers: $(MADE)/dev $(MADE)/package $(MADE)/atheris ## the other parsers, for minutes; ARGS="wire --guided"
+	@echo "==> fuzz-parsers: in a network namespace with only loopback" >&2
+ifeq ($(strip $(ARGS)),)
+	@status=0; guided=$$(test ! -d .venv/atheris/atheris || echo --guided); \
+	for harness in wire node files router; do \
+		PYTHONPATH=.venv/atheris $(OFFLINE) $(FUZZ_PARSERS) $$harness --seconds 180 $$guided || status=1; done; \
+	for harness in c wire; do \
+		$(OFFLINE) tests/fuzz/parsers/sanitized.sh $(FUZZ_PARSERS) $$harness --seconds 90 || status=1; done; \
+	exit $$status
+else
+	@PYTHONPATH=.venv/atheris $(OFFLINE) $(FUZZ_PARSERS) $(ARGS)
+endif
 
 soak: $(MADE)/dev $(MADE)/package ## real agents under faults; ARGS=--churn: an hour of churn
 	@echo "==> soak: real agents under faults; every byte that is delivered is checked" >&2

@@ -69,6 +69,7 @@ PARTS = {
     "sglang": Part("test-sglang"),
     "releases": Part("test-releases"),
     "soak": Part("soak"),
+    "fuzz": Part("fuzz-parsers"),
     "kubernetes": Part("test-kubernetes", is_weekly=True),
     "image": Part("test-image", is_weekly=True),
     "ray": Part("test-ray", is_weekly=True),

@@ -4,4 +4,6 @@
 
 inputs.py generates inputs from a seed, checks.py decodes each input and checks the outcome, and running.py distributes
 batches of inputs over processes. A seed gives the same inputs with any number of processes.
+
+The package `parsers` fuzzes the other parsers.
 """
