@@ -1,6 +1,7 @@
 """A purge by salt among SGLang's pages, which share one namespace: a real backend on agents with disks."""
 
 import time
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -47,6 +48,14 @@ class Host(Node):
         self.agents.wait_for(lambda: all(map(self.agent.held.peers.is_held, self.keys(salt))))
 
 
+def files_with(text, folder):
+    """Searches again if a running agent renames a temporary file meanwhile."""
+    while True:
+        with suppress(FileNotFoundError):
+            files = [file for file in folder.rglob("*") if file.is_file()]
+            return [file for file in files if text.encode() in file.read_bytes()]
+
+
 @pytest.fixture
 def hosts(agents, attach):
     a, b = Host(agents, attach, "a", "b"), Host(agents, attach, "b", "a")
@@ -70,8 +79,7 @@ def test_only_the_pages_of_the_salt_are_deleted_from_peers_and_restarted_disks(a
     b.restart()
     agents.wait_alive(b.agent, "a")
 
-    files = [file for file in agents.directory.rglob("*") if file.is_file()]
-    assert not [file for file in files if ACME.encode() in file.read_bytes()]
+    assert not files_with(ACME, agents.directory)
     assert outcome(b, dry_run=True, unattributed=unattributed) == (True, 6, 0)
     assert outcome(b, unattributed=unattributed) == (True, 6, 0)
     assert a.pages() == b.pages() == [0, 3, 3]
