@@ -190,7 +190,9 @@ class EnginePool:
         engine.give_up_requests(now, self._stall_timeout_s)
 
     def _remove(self, key: tuple[str, str, int], lost_models: Iterable[str], now: float) -> None:
-        self._suspects.discard(self._known.pop(key))
+        engine = self._known.pop(key)
+        engine.state.stop_reporting()
+        self._suspects.discard(engine)
         self.models.lose(lost_models, now)
 
     def _new(self, node: str, url: str, rank: int) -> Engine:

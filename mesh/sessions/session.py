@@ -85,6 +85,7 @@ class Session(asyncio.Protocol):
             task.cancel()
 
         self._gets.close()
+        del self._gets  # it refers to this session, whose namespaces would stay until a garbage collection
         self._puts.close()
         self._spaces.close()
 

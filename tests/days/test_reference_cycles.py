@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp.test_utils import TestServer
 
+import kvmesh
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.router.connections import open_session
 from kvmesh.router.pool import EnginePool
@@ -24,6 +25,7 @@ from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.limits import KIB
 from tests.days.census import cyclic_garbage
+from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE
 from tests.support.engine import StubEngine
 from tests.support.ports import free_port
@@ -185,6 +187,37 @@ def test_abandoned_requests_leave_no_reference_cycles(prompt, roles):
         return work
 
     assert garbage_of(set_up) == {}
+
+
+def test_departed_engine_leaves_no_reference_cycles():
+    """It has a model of its GPU cache, and its latest requests."""
+
+    async def set_up(stack):
+        load = load_of("both", await stub_with(stack))
+        pool, _ = await start_router(stack, {"a": load})
+
+        async def work():
+            pool.update_from_agents({"renamed": load})
+            assert [engine.node for engine in pool.all()] == ["renamed"]
+
+        return work
+
+    assert garbage_of(set_up) == {}
+
+
+# --- an agent's clients ----------------------------------------------------------------------------------------------
+def test_closed_connection_of_a_client_leaves_no_reference_cycles(tmp_path):
+    with LocalAgents(tmp_path) as agents:
+        agents.start("a")
+        socket_path = agents.mesh("a").socket
+
+        def work():
+            with kvmesh.connect(socket_path) as mesh:
+                mesh.stats()
+            for _ in range(TURNS_TO_SETTLE):
+                agents.do(lambda: None)
+
+        assert "Session" not in cyclic_garbage(work)
 
 
 # --- between nodes ---------------------------------------------------------------------------------------------------
