@@ -44,6 +44,8 @@ class LoadTerms(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether vLLM can take its heads from the chunks of other tensor-parallel sizes."""
     hosts: tuple[tuple[str, Annotated[int, msgspec.Meta(ge=1, le=1024)]], ...] = ()
     """If it spans hosts: the agent and the number of workers of each, in the order of their ranks."""
+    saves: bool = True
+    """False if the engine only loads."""
 
 
 class Notice(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -316,8 +316,9 @@ class Reporter:
                 report = msgspec.structs.replace(report, cache_bytes=_cache_bytes(local, self._settings.num_blocks))
                 self._memory_check.compare(report.cache_bytes, mesh.arena_bytes)
 
+        report = self._rate.add_to(report)
         report = msgspec.structs.replace(report, load_terms=self._load_terms(mesh), since_step_s=self._since_step_s())
-        report = self._about["report"] = self._health.add_to(self._rate.add_to(report))
+        report = self._about["report"] = self._health.add_to(report)
         self._interval_s = PAUSED_TELL_S if report.is_paused else ENGINE_TELL_S
         mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
         self._lookups.link.check_disks(mesh)
@@ -331,6 +332,7 @@ class Reporter:
         return msgspec.structs.replace(
             self._rate.terms(),
             loads=self._settings.loads,
+            saves=self._settings.saves,
             stages=max(cache.stage[1] for cache in self._caches),
             reshards=all(cache.sliceable or cache.shards_max == 1 for cache in self._caches),
             hosts=hosts,
