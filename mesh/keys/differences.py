@@ -8,6 +8,7 @@ from typing import Final
 
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
+from kvmesh.keys.prompts import SGLANG_LAYOUT
 from kvmesh.wording import short_hashes
 
 MODEL_FIELDS: Final = ("model", "dtype", "lookahead_tokens")
@@ -33,6 +34,17 @@ def differences(ours: Namespace, our_set: NamespaceSet, theirs: Namespace, their
     if has_own_format and any(" states " in our_kind.layout for our_kind, _ in kinds):
         return []
     return next(filter(None, (_fields(*kind, ["layout"]) for kind in kinds)), [])
+
+
+def shard_differences(our_set: NamespaceSet, their_set: NamespaceSet, *, reshards: bool = True) -> list[str]:
+    """The tensor-parallel size, if our engine loads no chunks of theirs because of it.
+
+    `reshards`: see `LoadTerms`. SGLang's pages are opaque, so it never takes its heads from those of another size.
+    """
+    is_sglang = our_set.kinds()[0].layout.startswith(SGLANG_LAYOUT)
+    if our_set.shards == their_set.shards or (reshards and not is_sglang):
+        return []
+    return [f"the tensor-parallel size is {our_set.shards}, not {their_set.shards}"]
 
 
 def _fields(ours: Namespace, theirs: Namespace, fields: Iterable[str]) -> list[str]:

@@ -96,6 +96,11 @@ class NamespaceSet(msgspec.Struct, frozen=True):
         """One namespace of each group, without revision and tenant. Raises `NamespaceError`."""
         return [_parsed(group.space) for group in self.groups]
 
+    @property
+    def shards(self) -> int:
+        """The engine's tensor-parallel size, unless ranks hold the same heads. Raises `NamespaceError`."""
+        return max(space.shard[1] for space in self.kinds())
+
     def hit_bytes(self, chunks: int) -> tuple[int, int]:
         """The bytes that a hit of `chunks` chunks loads: (per chunk for full-attention layers, per hit for all sliding
         windows and recurrent states). Raises `NamespaceError`."""

@@ -10,11 +10,11 @@ from typing import Final, NamedTuple
 
 from kvmesh.fetch.price import saved_s
 from kvmesh.keys.descriptions import namespace_from_json
-from kvmesh.keys.differences import differences
+from kvmesh.keys.differences import differences, shard_differences
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.problems.state import NO_STATS, ClusterState, problem
-from kvmesh.protocol.engine_report import PRIVATE, REFUSAL, START_S
+from kvmesh.protocol.engine_report import PRIVATE, REFUSAL, START_S, LoadTerms
 from kvmesh.protocol.responses.problems import Problem
 from kvmesh.routing.node_load import NodeLoad, common_slowdown
 from kvmesh.transport.errors import NamespaceError
@@ -95,6 +95,22 @@ def _differing_engines(state: ClusterState) -> Iterator[Problem]:
                     break
 
 
+def _differing_tp_sizes(state: ClusterState) -> Iterator[Problem]:
+    """Replicas of several sizes may be intended, such as for long prompts, so this is advice."""
+    for name, replicas in _replicas(state):
+        by_shard: defaultdict[tuple[int, int], list[_Replica]] = defaultdict(list)
+        for replica in replicas:
+            by_shard[replica.space.shard].append(replica)
+        usual, *variants = sorted(by_shard.values(), key=len, reverse=True)
+
+        for variant in variants:
+            if not _differences(variant[0], usual[0]) and (fields := _shard_differences(variant[0], usual[0])):
+                others = listed({replica.node for replica in usual})
+                evidence = f"{name} shares no KV cache with its engines on {others}: {'; '.join(fields)}"
+                remedy = "these engines share only at equal sizes: give them the same one, unless this is intended"
+                yield problem("engines_differ", {replica.node for replica in variant}, evidence, remedy, alerts=False)
+
+
 def _rolls_out(state: ClusterState, some: list[_Replica], others: list[_Replica]) -> bool:
     """Whether all engines of one group have started after those of the other, and one of them recently."""
     newer, older = sorted(sorted(_age_s(state, replica) for replica in group) for group in (some, others))
@@ -133,6 +149,14 @@ def _differences(replica: _Replica, usual: _Replica) -> list[str]:
     try:
         return differences(replica.space, replica.spaces, usual.space, usual.spaces)
     except NamespaceError:  # a newer engine may have further fields
+        return []
+
+
+def _shard_differences(replica: _Replica, usual: _Replica) -> list[str]:
+    terms = replica.load.newest_report.load_terms or LoadTerms()
+    try:
+        return shard_differences(replica.spaces, usual.spaces, reshards=terms.reshards)
+    except NamespaceError:
         return []
 
 
@@ -205,4 +229,4 @@ def _only_producers(state: ClusterState) -> Iterator[Problem]:
             yield problem("nothing_loaded", {replica.node for replica in replicas}, evidence, "set kv_role to kv_both")
 
 
-RULES: Final = (_differing_engines, _differing_names, _slow_links, _unsaved, _only_producers)
+RULES: Final = (_differing_engines, _differing_tp_sizes, _differing_names, _slow_links, _unsaved, _only_producers)

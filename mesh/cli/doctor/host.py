@@ -25,10 +25,11 @@ NO_RESERVATION = {
     "nfs4": "NFS before 4.2 cannot reserve space, so a first start writes the whole size",
 }
 """File system types that do not guarantee preallocated space, and why."""
+IN_MEMORY = ("tmpfs", "ramfs")
 
 
 def check_file_system(path: str, mounts: Path = Path("/proc/self/mounts")) -> Finding | None:
-    """A note if the file system of a disk does not guarantee the space that the agent preallocates."""
+    """A finding if the file system of a disk is in memory, or does not guarantee preallocated space."""
     try:
         lines = [line.split() for line in mounts.read_text(errors="replace").splitlines()]
     except OSError:
@@ -37,6 +38,10 @@ def check_file_system(path: str, mounts: Path = Path("/proc/self/mounts")) -> Fi
     kinds = {Path(point.replace("\\040", " ")): kind for _, point, kind, *_ in lines}
     real = Path(os.path.realpath(path))
     kind = next((kinds[folder] for folder in (real, *real.parents) if folder in kinds), "")
+    if kind in IN_MEMORY:
+        what = f"{path} is on {kind}: it takes memory beyond --memory, and its chunks are lost at a reboot"
+        return Finding("disk", "warning", what, "use a folder on an NVMe drive, or add its size to --memory instead")
+
     why = NO_RESERVATION.get(kind)
     if why is None:
         return None

@@ -113,8 +113,8 @@ def _working_disks(disks: list[DiskRow]) -> Iterator[Finding]:
         if disk_problem("", msgspec.convert(disk, ReportedDisk)) is None:
             what = f"{disk['path']}: {disk['chunks']} chunks; {disk['writes_a_day']:.2g} drive writes per day"
             yield Finding("disk", "ok", what)
-        if note := check_file_system(disk["path"]):
-            yield note
+        if finding := check_file_system(disk["path"]):
+            yield finding
 
 
 def _pinning(gpu: GpuStats) -> Iterator[Finding]:

@@ -19,6 +19,20 @@ def warn_of_page_size(page_tokens: int, notices: Notices) -> None:
         notices.warn(reason, "start SGLang with --page-size 64")
 
 
+def warn_of_host_pool(host_pages: int, gpu_pages: int, notices: Notices) -> None:
+    """Warn of a host pool that is smaller than the GPU's cache. A size of 0 is unknown.
+
+    SGLang passes a page to its storage only from the host pool. The flags do not show that pool's size, which SGLang
+    lowers if the host is short of memory (``hicache_auto_size.py``).
+    """
+    if 0 < host_pages < gpu_pages:
+        notices.warn(
+            f"SGLang's host pool holds only {100 * host_pages // gpu_pages} % of its GPU's KV cache, so it never saves "
+            "a part of each prompt, and peers miss that",
+            "set --hicache-ratio to 1 or more, and lower the agent's --memory if the host has no room for both",
+        )
+
+
 def warn_of_arguments(args: Any, notices: Notices, *, has_url: bool) -> None:
     """`args`: SGLang's `ServerArgs`. `has_url`: the backend has the setting `engine_url`."""
     if has_url and getattr(args, "disaggregation_mode", "null") != "null":

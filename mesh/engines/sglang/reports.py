@@ -23,6 +23,7 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.resaves import MemoryCheck
+from kvmesh.engines.sglang.arguments import warn_of_host_pool
 from kvmesh.engines.sglang.identity import KV
 from kvmesh.engines.sglang.labels import PageLabels
 from kvmesh.engines.sglang.pool_storage import PoolStorage
@@ -115,6 +116,8 @@ class Serving(NamedTuple):
     stages: int
     add_server: Callable[[EngineReport], EngineReport]
     """Fills in the fields of a report that identify the engine's API server."""
+    is_buffer_only: Callable[[], bool] = lambda: False
+    """Whether the host pool only stages transfers, so that it may be small."""
 
 
 class Reporter:
@@ -226,6 +229,9 @@ class Reporter:
         pages = pools[KV].pages
         cache_bytes = max(pages.size_bytes, load.report.blocks * pages.page_bytes) * space.shard[1]  # host or GPU
         report = msgspec.structs.replace(self._with_health(load, serving), cache_bytes=cache_bytes)
+        if not serving.is_buffer_only():
+            warn_of_host_pool(pages.size_bytes // pages.page_bytes, load.report.blocks, self._notices)
+
         lookahead_tokens = int(load.is_bigram)
         served = {serving.name(): replace(space, lookahead_tokens=lookahead_tokens)}
         stage_spaces = NamespaceSet.of(

@@ -89,7 +89,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         if is_first:
             warn_if_untested("SGLang", __version__, self._notices)
 
-        serving = Serving(_served_name, self._settings.get("engine_url", ""), storage_config.pp_size, _add_server)
+        url = self._settings.get("engine_url", "")
+        serving = Serving(_served_name, url, storage_config.pp_size, _add_server, _is_buffer_only)
         self._reporter = Reporter(
             self._link,
             self._shared_pools,
@@ -316,6 +317,12 @@ def _add_server(report: EngineReport) -> EngineReport:
     server_id = "" if has_rust_server else getattr(args, "dist_init_addr", None) or ""
     is_headless = bool(server_id and getattr(args, "node_rank", 0))
     return msgspec.structs.replace(report, server_id=server_id, is_headless=is_headless, port=getattr(args, "port", 0))
+
+
+def _is_buffer_only() -> bool:
+    from sglang.srt.runtime_context import get_server_args
+
+    return getattr(get_server_args(), "hicache_host_memory_mode", "") == "buffer_only"
 
 
 def _served_name() -> str:

@@ -105,3 +105,13 @@ def test_doctor_flags_disk_cache_paths_on_zfs_or_nfs(tmp_path, path, said):
     (mounts := tmp_path / "mounts").write_text("\n".join(lines))
     found = check_file_system(path, mounts)
     assert found is None if said is None else said in found.what
+
+
+@pytest.mark.parametrize("kind", ["tmpfs", "ramfs"])
+def test_doctor_warns_of_a_disk_in_memory(tmp_path, kind):
+    (mounts := tmp_path / "mounts").write_text(f"a / ext4 rw\nb /scratch {kind} rw\nc /scratch/nvme xfs rw")
+
+    found = check_file_system("/scratch/kv", mounts)
+
+    assert (found.status, f"is on {kind}" in found.what) == ("warning", True)
+    assert check_file_system("/scratch/nvme/kv", mounts) is None

@@ -104,6 +104,21 @@ def test_engine_that_has_stopped_differs_from_nobody():
     assert differences(serving(m=SPACE), serving("down", m=replace(SPACE, revision="old"))) == []
 
 
+@pytest.mark.parametrize(
+    ("layout", "shards", "is_named"),
+    [("sglang 1.0.1", (8, 4), True), ("sglang 1.0.1", (1, 1), False), ("vllm 0.36", (8, 4), False)],
+    ids=["SGLang", "SGLang with MLA", "vLLM"],
+)
+def test_tp_sizes_that_cannot_share_are_advice(layout, shards, is_named):
+    first, second = (serving(m=replace(SPACE, layout=layout, shard=(0, size))) for size in shards)
+
+    problems = find(member("a"), member("b"), member("c"), loads={"a": first, "b": first, "c": second})
+
+    evidence = "m shares no KV cache with its engines on a, b: the tensor-parallel size is 4, not 8"
+    found = [(problem["cause"], problem["nodes"], problem["evidence"], problem["alerts"]) for problem in problems]
+    assert found == [("engines_differ", ["c"], evidence, False)] * is_named
+
+
 def test_state_shapes_may_differ_only_between_tp_sizes():
     first = replace(SPACE, layout="vllm states [(4, 64)]")
     second = replace(SPACE, layout="vllm states [(2, 64)]")

@@ -22,7 +22,7 @@ from kvmesh.keys import prompts
 from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.sglang import support as engine
 from tests.mesh.engines.sglang.fixtures import Attach, attach, model
-from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
+from tests.mesh.engines.sglang.support import PAGES, contents, equal, host_pool, page_names, places
 from tests.support.agents import LocalAgents
 from tests.support.chunks import pair
 from tests.support.waiting import wait_until
@@ -446,6 +446,19 @@ def test_rank_reports_its_api_server(agents, attach, model, monkeypatch, node_ra
 
     report = report_after(agents, storage, EngineLoad(EngineReport(open_requests=1)))
     assert (report.server_id, report.is_headless, report.port) == (*expected, 30001)
+
+
+@pytest.mark.parametrize(
+    ("gpu_pages", "mode", "is_named"),
+    [(2 * PAGES, "cache", True), (PAGES, "cache", False), (0, "cache", False), (2 * PAGES, "buffer_only", False)],
+)
+def test_host_pool_smaller_than_the_gpus_cache_is_reported(agents, attach, model, gpu_pages, mode, is_named) -> None:
+    agents.start("a")
+    storage = attach("a", host_pool("page_first"), args=engine.server_args(model, hicache_host_memory_mode=mode))
+
+    report = report_after(agents, storage, EngineLoad(EngineReport(open_requests=1, blocks=gpu_pages)))
+
+    assert any("--hicache-ratio to 1 or more" in notice.remedy for notice in report.notices) == is_named
 
 
 @pytest.mark.parametrize(("hybrid", "free_tokens"), [({}, 15), ({"full_available_size": lambda: 100}, 105)])
