@@ -30,6 +30,7 @@ from kvmesh.protocol.queries.features import (
     PURGE_FEATURE,
     QUOTAS_META,
     RELAY_FEATURE,
+    REREAD_LEVEL,
     ROOM_FEATURE,
     ROSTER_FEATURE,
     SIGNALS_FEATURE,
@@ -45,6 +46,7 @@ from kvmesh.protocol.queries.fetches import (
     ProbeQuery,
     Referral,
     RelayQuery,
+    RereadQuery,
 )
 from kvmesh.protocol.queries.handovers import AWAIT_S_MAX, Awaited, AwaitQuery, EndHandoverQuery, Signals, SignalsQuery
 from kvmesh.protocol.queries.migration import (
@@ -126,6 +128,7 @@ __all__ = [
     "PURGE_STEP_S",
     "QUOTAS_META",
     "RELAY_FEATURE",
+    "REREAD_LEVEL",
     "ROOM_FEATURE",
     "ROSTER_FEATURE",
     "SECONDS_MAX",
@@ -179,6 +182,7 @@ __all__ = [
     "PurgeQuery",
     "Referral",
     "RelayQuery",
+    "RereadQuery",
     "RosterAnswer",
     "RosterQuery",
     "RouteQuery",

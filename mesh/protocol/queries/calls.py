@@ -14,6 +14,7 @@ from kvmesh.protocol.queries.fetches import (
     PrefetchSetQuery,
     ProbeQuery,
     RelayQuery,
+    RereadQuery,
 )
 from kvmesh.protocol.queries.handovers import AwaitQuery, EndHandoverQuery, SignalsQuery
 from kvmesh.protocol.queries.migration import (
@@ -96,6 +97,7 @@ ClusterQuery = (
     | RosterQuery
     | FullRosterQuery
     | RelayQuery
+    | RereadQuery
     | AdoptQuery
     | BoundedAdoptQuery
     | SpillQuery

@@ -16,6 +16,8 @@ EPHEMERAL_LEVEL: Final = 1
 """From this level on, a node keeps and forwards the sightings of agents with ``--ephemeral-disks``."""
 RENAMES_LEVEL: Final = 2
 """From this level on, a node keeps and forwards `KnownAgent.renamed_to`."""
+REREAD_LEVEL: Final = 2
+"""From this level on, an agent accepts `RereadQuery`."""
 PURGE_FEATURE: Final = "purge"
 """The metadata key by which a node advertises that it accepts `PurgeQuery`."""
 RELAY_FEATURE: Final = "relay"

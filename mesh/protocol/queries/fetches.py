@@ -1,4 +1,4 @@
-"""The queries that prepare a fetch: prefetches, relays and probes of a link."""
+"""The queries that prepare a fetch: prefetches, reads from disk, relays and probes of a link."""
 
 from __future__ import annotations
 
@@ -29,6 +29,13 @@ class PrefetchSetQuery(Query, frozen=True, tag="prefetch_set"):
 
     chains: Annotated[list[tuple[bytes, bytes, AttentionWindow]], msgspec.Meta(min_length=1, max_length=RANKS_MAX)]
     prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
+
+
+class RereadQuery(Query, frozen=True, tag="reread"):
+    """Start replacing these chunks in memory by their copies on disk, so that ``doctor --answers`` tries that tier. It
+    writes and evicts nothing. Requires `REREAD_LEVEL`."""
+
+    keys: bytes
 
 
 class RelayQuery(Query, frozen=True, tag="relay"):
