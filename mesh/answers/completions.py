@@ -1,23 +1,27 @@
-"""The requests of a trial to one engine: ``/v1/models``, ``/tokenize``, and completions of one token, one at a time."""
+"""The requests of a trial to one engine: ``/v1/models``, ``/tokenize``, and greedy completions, one at a time."""
 
 from __future__ import annotations
 
 import json
 import math
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
+from kvmesh.answers.errors import NotProvenError
+from kvmesh.answers.questions import Answer
 from kvmesh.answers.replicas import Replica
-from kvmesh.answers.verdict import NotProvenError, Probabilities
 from kvmesh.client.engine_api import Engine, RejectedError
 from kvmesh.prompts.body import COMPLETIONS
 from kvmesh.prompts.tokenizing import TOKENIZE
 
 LIKELIEST_TOKENS: Final = 5
 """The most that OpenAI's API allows for a completion."""
+LOGPROB_MIN: Final = -30.0
+"""Stands for anything lower, and for the NaN that a wrong KV cache may give."""
 REQUEST_TIMEOUT_S: Final = 300.0
 
 T = TypeVar("T")
@@ -42,6 +46,7 @@ class _Logprobs(msgspec.Struct):
 
 class _Choice(msgspec.Struct):
     logprobs: _Logprobs | None = None
+    token_ids: list[int] | None = None
 
 
 class _Details(msgspec.Struct):
@@ -60,21 +65,22 @@ class _Completion(msgspec.Struct):
 class Reply(NamedTuple):
     """An engine's reply to one prompt."""
 
-    probabilities: Probabilities
-    """Empty if the engine has returned none."""
+    answers: list[Answer]
+    """One for each generated token."""
     prompt_tokens: int
     cached_tokens: int | None
     """None if the engine does not say. Some leave out a count of 0."""
     sent_at: float
-    ttft_s: float
+    seconds: float
 
 
 class Completions:
-    """The API of one replica. Its methods raise `NotProvenError` or `UnreachableError`."""
+    """The API of one replica. Its methods raise `NotProvenError` or `UnreachableError`. Thread-safe."""
 
     def __init__(self, replica: Replica, api_key: str) -> None:
         self._replica = replica
         self._engine = Engine(replica.url, api_key, rank=replica.rank)
+        self._one_at_a_time = threading.Lock()
 
     def check_awake(self) -> None:
         """A request to a paused engine would wait until it resumes."""
@@ -90,19 +96,29 @@ class Completions:
         body = {"model": self._replica.model, "prompt": text, "add_special_tokens": is_start}
         return self._ask(TOKENIZE, body, _Tokens).tokens
 
-    def complete(self, prompt: Sequence[int], salt: str = "") -> Reply:
-        """Have the engine generate one token."""
-        body = {"model": self._replica.model, "prompt": prompt, "max_tokens": 1, "temperature": 0}
-        body |= {"logprobs": LIKELIEST_TOKENS, "ignore_eos": True}
-        if salt:
-            body["cache_salt"] = salt
+    def complete(self, prompt: Sequence[int], salt: str, tokens: int = 1) -> Reply:
+        """Have the engine generate so many tokens."""
+        body = {"model": self._replica.model, "prompt": prompt, "cache_salt": salt, "max_tokens": tokens}
+        body |= {"logprobs": LIKELIEST_TOKENS, "return_token_ids": True}
+        body |= {"temperature": 0, "repetition_penalty": 1, "ignore_eos": True}  # against the model's own defaults
 
-        sent_at = time.monotonic()
-        completion = self._ask(COMPLETIONS, body, _Completion)
-        ttft_s = time.monotonic() - sent_at
+        with self._one_at_a_time:
+            sent_at = time.monotonic()
+            completion = self._ask(COMPLETIONS, body, _Completion)
+            seconds = time.monotonic() - sent_at
 
         details = (completion.usage or _Usage()).prompt_tokens_details or _Details()
-        return Reply(_probabilities(completion), len(prompt), details.cached_tokens, sent_at, ttft_s)
+        return Reply(self._answers(completion, tokens), len(prompt), details.cached_tokens, sent_at, seconds)
+
+    def _answers(self, completion: _Completion, tokens: int) -> list[Answer]:
+        choice = completion.choices[0] if completion.choices else _Choice()
+        likeliest = [top for top in (choice.logprobs or _Logprobs()).top_logprobs or () if top]
+        if len(likeliest) != tokens:
+            raise NotProvenError(f"{self._replica.url} returns no log probabilities")
+        if choice.token_ids is None or len(choice.token_ids) != tokens:
+            raise NotProvenError(f"{self._replica.url} returns no token ids: it ignores return_token_ids")
+
+        return list(map(Answer, choice.token_ids, map(_finite, likeliest)))
 
     def _ask(self, path: str, body: object, shape: type[T]) -> T:
         try:
@@ -115,13 +131,8 @@ class Completions:
             raise NotProvenError(f"{self._replica.url}{path} has an unexpected response: {error}") from None
 
 
-def _probabilities(completion: _Completion) -> Probabilities:
-    """A wrong KV cache may give NaN, which counts as a probability of 0."""
-    logprobs = completion.choices[0].logprobs if completion.choices else None
-    if logprobs is None or not logprobs.top_logprobs:
-        return {}
-
+def _finite(logprobs: Mapping[str, float | None]) -> dict[str, float]:
     return {
-        token: 0.0 if logprob is None or math.isnan(logprob) else math.exp(min(logprob, 0.0))
-        for token, logprob in (logprobs.top_logprobs[0] or {}).items()
+        text: LOGPROB_MIN if logprob is None or math.isnan(logprob) else min(max(logprob, LOGPROB_MIN), 0.0)
+        for text, logprob in logprobs.items()
     }

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice, zip_longest
 from typing import NamedTuple
 
 from kvmesh.answers.replicas import Replica
-from kvmesh.keys.differences import differences
-from kvmesh.keys.prompts import SGLANG_LAYOUT
+from kvmesh.keys.differences import differences, shard_differences
 from kvmesh.settings import parse_url
 from kvmesh.transport.errors import SettingsError
 from kvmesh.wording import listed
@@ -27,15 +27,13 @@ def why_unshared(writer: Replica, reader: Replica) -> str:
     if reader.space.tenant != writer.space.tenant:
         fields.append("tenant differs")
 
-    reshards = reader.terms.reshards and not reader.space.layout.startswith(SGLANG_LAYOUT)
-    if reader.shards != writer.shards and not reshards:
-        fields.append(f"the tensor-parallel size is {reader.shards}, not {writer.shards}")
+    fields += shard_differences(reader.spaces, writer.spaces, reshards=reader.terms.reshards)
     return "; ".join(fields)
 
 
 def default_pairs(replicas: Sequence[Replica]) -> Iterator[Pair]:
-    """For each model, pairs in which each GPU type and TP size writes once and reads once, and a pair across each
-    boundary between engines that share nothing."""
+    """Pairs in which every engine that loads reads, and every engine that saves writes, as far as it has a partner.
+    For each model there is also a pair across each boundary between engines that share nothing."""
     groups_by_model: defaultdict[str, list[list[Replica]]] = defaultdict(list)
     for replica in replicas:
         # Engines that serve equal weights under different names load each other's KV cache, too.
@@ -56,33 +54,50 @@ def default_pairs(replicas: Sequence[Replica]) -> Iterator[Pair]:
             yield Pair(largest[0], group[0])
 
 
+def not_reading(replicas: Sequence[Replica], pairs: Sequence[Pair]) -> list[str]:
+    """A sentence for each engine that is the reader of no trial among the `default_pairs`, nor its model's only one."""
+    readers = {reader for writer, reader in pairs if reader is not None and not why_unshared(writer, reader)}
+    alone = {writer for writer, reader in pairs if reader is None}
+    return [
+        f"{replica} reads nothing: {'no other engine saves for it' if replica.terms.loads else 'it only saves'}"
+        for replica in replicas
+        if replica not in readers and replica not in alone
+    ]
+
+
 def _ring(group: Sequence[Replica]) -> Iterator[Pair]:
-    """Each variant writes for the next one that loads."""
-    by_variant: defaultdict[object, list[Replica]] = defaultdict(list)
-    for replica in group:
-        by_variant[replica.model, replica.gpu, replica.shards].append(replica)
-    variants = list(by_variant.values())
+    """Each engine reads from the nearest writer before it. A writer that this leaves out writes for the next reader."""
+    ring = _interleaved(group)
 
-    pairs = []
-    for index, writers in enumerate(variants):
-        following = variants[index + 1 :] + variants[: index + 1]
-        candidates = (_best_pair(writers, readers) for readers in following)
-        pair = next((pair for pair in candidates if pair and pair.reader and pair.reader.terms.loads), None)
-        if pair is not None:
-            pairs.append(pair)
+    def following(index: int) -> list[Replica]:
+        return ring[index + 1 :] + ring[:index]
 
-    if not pairs and len(group) > 1:
-        pairs.append(Pair(group[0], group[1]))  # its trial says that no engine loads
+    def can_try(writer: Replica, reader: Replica) -> bool:
+        return writer.terms.saves and reader.terms.loads and not why_unshared(writer, reader)
+
+    pairs: list[Pair] = []
+    for index, reader in enumerate(ring):
+        pairs += islice((Pair(writer, reader) for writer in reversed(following(index)) if can_try(writer, reader)), 1)
+
+    writers = {pair.writer for pair in pairs}
+    for index, writer in enumerate(ring):
+        if writer not in writers:
+            pairs += islice((Pair(writer, reader) for reader in following(index) if can_try(writer, reader)), 1)
     yield from pairs
 
 
-def _best_pair(writers: Sequence[Replica], readers: Sequence[Replica]) -> Pair | None:
-    """Prefers a reader that loads, a writer that only saves, and a transfer between two nodes."""
-    writer = min(writers, key=lambda writer: writer.terms.loads)
-    others = [reader for reader in readers if reader is not writer]
-    if not others:
-        return None
-    return Pair(writer, max(others, key=lambda reader: (reader.terms.loads, reader.node != writer.node)))
+def _interleaved(group: Sequence[Replica]) -> list[Replica]:
+    """An order in which neighbours are on different nodes, and of different kinds, wherever that is simple."""
+    by_node = _in_turns(group, lambda replica: replica.node)
+    return _in_turns(by_node, lambda replica: (replica.model, replica.gpu, replica.shards))
+
+
+def _in_turns(replicas: Sequence[Replica], class_of: Callable[[Replica], object]) -> list[Replica]:
+    """The first replica of each class, then the second of each, and so on."""
+    classes: defaultdict[object, list[Replica]] = defaultdict(list)
+    for replica in replicas:
+        classes[class_of(replica)].append(replica)
+    return [replica for turn in zip_longest(*classes.values()) for replica in turn if replica is not None]
 
 
 def named_pair(text: str, replicas: Sequence[Replica], obstacles: Sequence[str] = ()) -> Pair:

@@ -1,12 +1,11 @@
-"""Finds the engines of a cluster, and connects to their agents. It sends no query that a released agent lacks."""
+"""Finds the engines of a cluster, and connects to their agents."""
 
 from __future__ import annotations
 
-import contextlib
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
     from kvmesh.protocol.responses.nodes import MemberRow
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Replica:
     """An engine, or one of its data-parallel ranks."""
 
@@ -41,60 +40,89 @@ class Replica:
     """The type of its host's GPUs; empty if it has none, or if its agent does not see them."""
     rank: int | None = None
     """Its data-parallel rank, if its URL has several."""
+    has_neighbours: bool = False
+    """Its node has engines at other URLs, too."""
 
     @property
     def shards(self) -> int:
         """Its tensor-parallel size, unless ranks hold the same heads."""
-        return max(space.shard[1] for space in self.spaces.kinds())
+        return self.spaces.shards
 
     def __str__(self) -> str:
         rank = "" if self.rank is None else f" rank {self.rank}"
         return f"{self.url}{rank} on {self.node}"
 
 
-class Agents:
-    """The live agents of a cluster. `connect` opens a client of the node at a mesh address."""
+class Census(NamedTuple):
+    """The engines of a cluster."""
 
-    def __init__(self, entry: ClusterClient, connect: Callable[[str], ClusterClient]) -> None:
-        self._entry = entry
+    replicas: list[Replica]
+    """Those that can be tried."""
+    untried: list[str]
+    """A sentence for each one that should be running, and cannot be tried."""
+    left_out: list[str]
+    """A sentence for each one that takes no requests by design."""
+
+
+class Agents:
+    """The live agents of a cluster. Thread-safe.
+
+    `open_entry` opens a client of the node that the user has named, and `connect` one of the node at a mesh address.
+    """
+
+    def __init__(self, open_entry: Callable[[], ClusterClient], connect: Callable[[str], ClusterClient]) -> None:
+        self._open_entry = open_entry
         self._connect = connect
         self._boot_id = host_facts().boot_id
 
-        view = entry.nodes()
+        with open_entry() as entry:
+            view = entry.nodes()
         self._entry_name = view["nodes"][0]["name"]
         self._members = {
             node["name"]: node for node in view["nodes"] if node["role"] == "agent" and node["state"] == "alive"
         }
 
-    def client(self, node: str) -> contextlib.AbstractContextManager[ClusterClient]:
-        """A client of this agent, for a `with` block."""
+    def client(self, node: str) -> ClusterClient:
+        """A new client of this agent, for a `with` block in one thread."""
         if node == self._entry_name:
-            return contextlib.nullcontext(self._entry)
+            return self._open_entry()
         return self._connect(self._members[node]["address"])
 
-    def replicas(self) -> tuple[list[Replica], list[str]]:
-        """The running engines, and a sentence for each one that cannot be tried. Raises `WrongKeyError`."""
-        replicas: list[Replica] = []
-        obstacles: list[str] = []
-        for name, member in self._members.items():
+    def meta(self, node: str) -> Mapping[str, str]:
+        """What this agent advertises."""
+        return self._members[node]["meta"]
+
+    def census(self) -> Census:
+        """Ask all agents for their engines. Raises `WrongKeyError`."""
+        census = Census([], [], [])
+        for name, member in sorted(self._members.items()):
             try:
                 with self.client(name) as client:
                     load = msgspec.json.decode(msgspec.json.encode(ask(client, queries.LoadQuery())), type=NodeLoad)
                 for status in dict.fromkeys(load.statuses):
-                    if obstacle := self._obstacle(member, load, status):
-                        obstacles.append(f"{status.url or status.model} on {name} {obstacle}")
-                    elif status.state == "up":
-                        replicas += _ranks(member, load, status)
+                    self._count(census, member, load, status)
             except WrongKeyError:
                 raise
             except (KVMeshError, msgspec.ValidationError) as error:
-                obstacles.append(f"the engines of {name} are unknown: {error}")
-        return replicas, obstacles
+                census.untried.append(f"the engines of {name} are unknown: {error}")
+        return census
+
+    def _count(self, census: Census, member: MemberRow, load: NodeLoad, status: EngineStatus) -> None:
+        engine = f"{status.url or status.model} on {member['name']}"
+        report = load.of(status.url).newest_report
+        if status.state in ("down", "leaving"):
+            census.left_out.append(f"{engine} is {status.state}")
+        elif report.is_headless:
+            census.left_out.append(f"{engine} is a headless data-parallel rank")
+        elif any(notice.is_expected for notice in report.notices):
+            census.left_out.append(f"{engine} has no KV cache to share")
+        elif obstacle := self._obstacle(member, load, status):
+            census.untried.append(f"{engine} {obstacle}")
+        else:
+            census.replicas.extend(_ranks(member, load, status))
 
     def _obstacle(self, member: MemberRow, load: NodeLoad, status: EngineStatus) -> str:
-        """Why an engine that should be running cannot be tried; empty if it can, or if another one stands for it."""
-        if status.state in ("down", "leaving") or load.of(status.url).newest_report.is_headless:
-            return ""
+        """Why an engine that should be running cannot be tried; empty if it can."""
         if status.state == "starting":
             return "is starting: wait until kvmesh nodes lists it as up"
         if status.state != "up":
@@ -134,4 +162,5 @@ def _ranks(member: MemberRow, load: NodeLoad, status: EngineStatus) -> Iterator[
             terms=report.load_terms or LoadTerms(),
             gpu=gpu,
             rank=rank if ranks != [0] or report.server_id else None,
+            has_neighbours=any(other.url != status.url for other in load.statuses),
         )

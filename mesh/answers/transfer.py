@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from kvmesh.answers.errors import NoHitError
 from kvmesh.answers.replicas import Replica, ask
-from kvmesh.answers.verdict import NotProvenError
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.keys.namespace import Namespace
@@ -15,6 +15,7 @@ from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.prompts import prompt_chain
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
+from kvmesh.protocol.responses.explain import InspectedChunk
 
 STALL_S = 20.0
 """How long to wait for the next chunk to be saved, or to arrive."""
@@ -35,12 +36,12 @@ class Transfer(NamedTuple):
     seconds: float
 
 
-def saved_chains(agent: ClusterClient, writer: Replica, document: Sequence[int]) -> Chains:
+def saved_chains(agent: ClusterClient, writer: Replica, document: Sequence[int], salt: str) -> Chains:
     """Wait for the writer's saves. Returns the chunks of `document` that its agent holds, in each namespace."""
     chains: Chains = []
     needed: set[bytes] = set()
-    for space, window in writer.spaces.spaces(writer.space):
-        _, keys = prompt_chain(space, document)
+    for unsalted, window in writer.spaces.spaces(writer.space):
+        space, keys = prompt_chain(unsalted, document, salt)
         chains.append((space, keys))
         needed.update(keys[index] for index in window.needed_chunks(len(keys), space.chunk_tokens))
 
@@ -53,8 +54,23 @@ def saved_chains(agent: ClusterClient, writer: Replica, document: Sequence[int])
             until = time.monotonic() + SETTLE_S
 
     if not saved:
-        raise NotProvenError("the writer has saved nothing: see its log, and check its kv_role or write policy")
+        raise NoHitError(
+            f"{writer} has saved nothing: see its log, check its kv_role or write policy, and that no proxy before it "
+            "drops cache_salt"
+        )
     return [(space, [key for key in keys if key in saved]) for space, keys in chains if not saved.isdisjoint(keys)]
+
+
+def pass_through_disk(agent: ClusterClient, chains: Chains) -> bool:
+    """Have the writer's agent replace these chunks by their copies on disk. False if its disks lack most of them.
+
+    This requests no write, which could evict others' chunks. The questions have made the document a prompt that was
+    asked for twice, which an agent writes anyway.
+    """
+    _wait_while(agent, chains, lambda chunk: chunk.get("unwritten", False))
+    reread: int = sum(ask(agent, queries.RereadQuery(pack_keys(keys)))["chunks"] for _, keys in chains)
+    _wait_while(agent, chains, lambda chunk: chunk["tier"] == "disk")
+    return 2 * reread > sum(len(keys) for _, keys in chains)
 
 
 def prefetch(agent: ClusterClient, chains: Chains) -> Transfer:
@@ -77,8 +93,15 @@ def prefetch(agent: ClusterClient, chains: Chains) -> Transfer:
             arrived = held
             progress_at = time.monotonic()
         elif time.monotonic() - progress_at > STALL_S:
-            raise NotProvenError(f"only {held} of {wanted} chunks reached the reader's agent: run kvmesh doctor there")
+            raise NoHitError(f"only {held} of {wanted} chunks reached the reader's agent: run kvmesh doctor there")
         time.sleep(POLL_S)
+
+
+def _wait_while(agent: ClusterClient, chains: Chains, is_pending: Callable[[InspectedChunk], bool]) -> None:
+    until = time.monotonic() + STALL_S
+    for _, keys in chains:
+        while any(map(is_pending, agent.inspect(keys)["chunks"])) and time.monotonic() < until:
+            time.sleep(POLL_S)
 
 
 def _wait_for_index(agent: ClusterClient, chains: Chains) -> None:

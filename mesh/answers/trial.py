@@ -1,36 +1,26 @@
-"""Tries one pair of engines: the reader answers questions with the writer's KV cache, and then with its own.
-
-The writer's answers are not compared. They may rightly differ, on another GPU; and if they differ because its weights
-do, that must not pass for noise. A trial has one request open at a time, and prefills the document three times.
-"""
+"""Tries one pair of engines: the reader loads the writer's document, and then a later turn that the writer decodes."""
 
 from __future__ import annotations
 
-import random
-import secrets
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
 
 from kvmesh.answers import transfer
-from kvmesh.answers.completions import Completions, Reply
+from kvmesh.answers.baselines import Baseline, Baselines
+from kvmesh.answers.distances import distance, shift
+from kvmesh.answers.errors import NoHitError
+from kvmesh.answers.examinee import CACHED_SHARE_MIN, Examinee, Hit
 from kvmesh.answers.pairs import Pair, why_unshared
-from kvmesh.answers.quiz import Quiz, document_tokens, make_quiz
-from kvmesh.answers.replicas import Agents, Replica
-from kvmesh.answers.verdict import Answers, NotProvenError, Probabilities, Verdict, distance, judge
-from kvmesh.client.cluster import ClusterClient
+from kvmesh.answers.quiz import DECODED_TOKENS, ENDING_TOKENS, Quiz
+from kvmesh.answers.verdict import Evidence, Judgement, Verdict, judge, judge_turn, measure
 from kvmesh.limits import ENGINE_SHARDINGS_S
 from kvmesh.transport.errors import KVMeshError
 
-if TYPE_CHECKING:
-    from kvmesh.protocol.responses.explain import RecentGet
-
-LOADED_SHARE_MIN: Final = 0.5
-"""A shorter hit says too little about the document."""
-REPORT_WAIT_S = 10.0
-REPORT_POLL_S: Final = 0.1
-REPORTS_SEARCHED: Final = 1000
+TURN_ANSWERS: Final = 8
+"""How many tokens of the writer's response, beyond the later turn's last chunk, the reader must predict alike."""
 
 
 @dataclass
@@ -49,10 +39,21 @@ class Result:
     distance: float | None = None
     noise: float | None = None
     sensitivity: float | None = None
-    """For the last three, see `judge`."""
+    """The last three are the `distance` from the reader's own answers: of the hit, of the document's twin, and of the
+    answers without the document."""
+    noise_shift: float | None = None
+    hit_shift: float | None = None
+    replica_shift: float | None = None
+    recall_loss: float | None = None
+    """For the last four, see `Figures`."""
+    turn_shift: float | None = None
+    answers_differ: bool | None = None
+    """See `Judgement.differs`."""
+    untried_paths: dict[str, str] = field(default_factory=dict)
+    """Why the path ``disk`` or ``decode`` was not tried."""
 
 
-def try_pair(pair: Pair, agents: Agents, api_key: str, on_step: Callable[[str], None]) -> Result:
+def try_pair(pair: Pair, baselines: Baselines, on_step: Callable[[str], None]) -> Result:
     """Run a trial, unless the engines rightly share nothing. `on_step` gets the name of each step that begins."""
     writer, reader = pair
     if reader is None:
@@ -61,150 +62,143 @@ def try_pair(pair: Pair, agents: Agents, api_key: str, on_step: Callable[[str], 
         return Result("not_shared", fields)
     if not reader.terms.loads:
         return Result("not_proven", "the reader only saves: set its kv_role to kv_both")
+    if not writer.terms.saves:
+        return Result("not_proven", "the writer only loads: set its kv_role to kv_both")
 
-    result = Result()
+    trial = _Trial(baselines.examinee(writer), baselines.examinee(reader), baselines, on_step)
     try:
-        with agents.client(writer.node) as writers_agent, agents.client(reader.node) as readers_agent:
-            trial = _Trial(_Side(writer, writers_agent, api_key), _Side(reader, readers_agent, api_key), result)
-            trial.run(on_step)
+        judgement = trial.run()
     except KVMeshError as error:
-        result.reason = str(error)
-    return result
-
-
-class _Side:
-    """An engine and its agent."""
-
-    def __init__(self, replica: Replica, agent: ClusterClient, api_key: str) -> None:
-        self.replica = replica
-        self.agent = agent
-        self.api = Completions(replica, api_key)
-
-    def report_of(self, reply: Reply) -> RecentGet:
-        """The connector's report of a request. Unlike ``cached_tokens`` it needs no flag, and names a hit's source."""
-        until = time.monotonic() + REPORT_WAIT_S
-        while time.monotonic() < until:
-            for get in self.agent.last_gets(REPORTS_SEARCHED)["gets"]:
-                is_new = get["age_s"] <= time.monotonic() - reply.sent_at
-                if is_new and sum((get.get("prompt_tokens") or {}).values()) == reply.prompt_tokens:
-                    return get
-            time.sleep(REPORT_POLL_S)
-        raise NotProvenError(f"{self.replica.node} has no report of the request: is {self.replica.url} its engine?")
+        trial.result.reason = str(error)
+    else:
+        trial.result.verdict, trial.result.reason, trial.result.answers_differ = judgement
+    return trial.result
 
 
 class _Trial:
     """The steps of one trial, which fill `result`. They raise `KVMeshError`."""
 
-    def __init__(self, writer: _Side, reader: _Side, result: Result) -> None:
+    def __init__(
+        self, writer: Examinee, reader: Examinee, baselines: Baselines, on_step: Callable[[str], None]
+    ) -> None:
+        self.result = Result()
         self._writer = writer
         self._reader = reader
-        self._result = result
+        self._baselines = baselines
+        self._on_step = on_step
 
-    def run(self, on_step: Callable[[str], None]) -> None:
-        result = self._result
+    def run(self) -> Judgement:
+        quiz = self._baselines.quiz(self._writer, self._reader)
+        self.result.document_tokens = len(quiz.document)
 
-        # This also warms the reader up: its first log probabilities may compile a kernel, which is no part of TTFT.
-        on_step("questions without the document")
-        quiz = self._make_quiz()
-        without_facts = self._answers(quiz.without_facts, quiz)
+        written = self._baselines.of(self._writer, quiz, partial(self._on_step, "prefill and questions on the writer"))
+        evidence = self._try_document(quiz, written)
+        noise = self._record(evidence)
+        judgement = judge(evidence)
+        if judgement.differs:
+            self.result.untried_paths["decode"] = "the answers about the document differ already"
+            return judgement
 
-        on_step("prefill on the writer")
-        self._writer.api.complete(quiz.document)
+        self._on_step("a later turn")
+        try:
+            self.result.turn_shift = self._try_turn(quiz, written.copy.salt)
+        except NoHitError as error:
+            self.result.untried_paths["decode"] = str(error)
+            return _without_turn(judgement, written)
 
-        on_step("transfer")
-        self._transfer(quiz)
+        of_turn = judge_turn(self.result.turn_shift, noise)
+        return of_turn if of_turn.differs else judgement
+
+    def _try_document(self, quiz: Quiz, written: Baseline) -> Evidence:
+        saved = self._baselines.saved(self._writer, quiz, written.copy)
+        if saved.why_no_disk:
+            self.result.untried_paths["disk"] = saved.why_no_disk
+
+        own = self._baselines.of(self._reader, quiz, partial(self._on_step, "prefill and questions on the reader"))
+        self.result.ttft_prefill_s = own.copy.ttft_s
+
+        self._on_step("transfer, and questions after the hit")
+        if moved := self._transfer(saved.chains):
+            self.result.transferred_bytes = moved.size_bytes
+            self.result.transfer_bytes_per_s = moved.size_bytes / moved.seconds
         if self._writer.replica.shards != self._reader.replica.shards:
             time.sleep(ENGINE_SHARDINGS_S)  # these may be the cluster's first chunks of the writer's size
 
-        on_step("questions after the hit")
-        self._load(quiz)
-        with_hit = self._answers(quiz.document, quiz)
+        hit = self._reader.trace(quiz.document[:-3], written.copy.salt)
+        self.result.loaded_tokens = hit.loaded_tokens
+        if hit.loaded_tokens < CACHED_SHARE_MIN * len(quiz.document):
+            raise NoHitError(
+                f"no hit: the reader has loaded {hit.loaded_tokens} of {len(quiz.document)} tokens ({_why(hit)}). See "
+                "its log, and kvmesh explain --last 20 on its host"
+            )
+        self.result.ttft_hit_s = hit.ttft_s
 
-        on_step("full prefill on the reader")
-        salt, result.ttft_prefill_s = self._prefill(quiz.document[:-1])
-        reference = self._answers(quiz.document, quiz, salt)
-        result.distance = distance(reference, with_hit)
+        return Evidence(
+            questions=written.questions,
+            writer=written.answers,
+            reader=own.answers,
+            hit=self._reader.answers(quiz.document, written.copy.salt, written.questions),
+            without_facts=written.without_facts,
+            section_tokens=quiz.shape.section_tokens,
+            loaded_tokens=hit.loaded_tokens,
+        )
 
-        # A prefill in two parts rounds differently, as it would in other batches.
-        on_step("second prefill, for the noise")
-        salt, _ = self._prefill(quiz.document[: len(quiz.document) * 3 // 7])
-        self._reader.api.complete(quiz.document, salt)
-        result.noise = distance(reference, self._answers(quiz.document, quiz, salt))
-        result.sensitivity = distance(reference, without_facts)
+    def _record(self, evidence: Evidence) -> float:
+        """Put the figures into the result. Returns the noise."""
+        result = self.result
+        from_own = partial(distance, evidence.questions, evidence.reader.document)
+        result.distance = from_own(evidence.hit)
+        result.noise = from_own(evidence.reader.twin)
+        result.sensitivity = from_own(evidence.without_facts)
 
-        result.verdict, result.reason = judge(result.distance, result.noise, result.sensitivity)
+        figures = measure(evidence)
+        result.noise_shift = figures.noise
+        result.hit_shift = figures.hit
+        result.replica_shift = figures.replicas
+        result.recall_loss = figures.recall_loss
+        return figures.noise
 
-    def _make_quiz(self) -> Quiz:
-        contexts = []
-        for side in (self._writer, self._reader):
-            contexts.append(side.api.context_tokens())
-            side.api.check_awake()
+    def _try_turn(self, quiz: Quiz, salt: str) -> float:
+        """Have the writer decode across the end of a chunk, and the reader go on from there. Returns their `shift`.
 
-        tokens = document_tokens(self._writer.replica.space.chunk_tokens, min(filter(None, contexts), default=None))
-        self._result.document_tokens = tokens
-        return make_quiz(tokens, self._reader.api.tokenize, random.SystemRandom())
+        The writer's answers are those of its decoding, so they owe nothing to a cache. Raises `NoHitError`.
+        """
+        turn_end = quiz.shape.turn_end
+        if turn_end is None:
+            raise NoHitError("the context is too short for a later turn")
 
-    def _transfer(self, quiz: Quiz) -> None:
-        chains = transfer.saved_chains(self._writer.agent, self._writer.replica, quiz.document)
+        lookahead_tokens = quiz.shape.ending_tokens - ENDING_TOKENS
+        first = DECODED_TOKENS + lookahead_tokens + 1
+        response = self._writer.api.complete(quiz.turn, salt, first + TURN_ANSWERS).answers
+        history = quiz.turn + [answer.token_id for answer in response]
+        prompts = [history[: len(quiz.turn) + index] for index in range(first, len(response))]
+
+        with self._baselines.agents.client(self._writer.replica.node) as agent:
+            chains = transfer.saved_chains(agent, self._writer.replica, prompts[0], salt)
+        self._transfer(chains)
+        self._load_turn(prompts[0], salt, turn_end)
+
+        answers = [self._reader.api.complete(prompt, salt).answers[0] for prompt in prompts]
+        return shift(response[first:], answers)
+
+    def _load_turn(self, prompt: Sequence[int], salt: str, turn_end: int) -> None:
+        hit = self._reader.trace(prompt, salt)
+        if hit.cached_tokens <= turn_end - DECODED_TOKENS or not hit.loaded_tokens:
+            raise NoHitError(f"the reader has loaded nothing of the writer's response ({_why(hit)})")
+
+    def _transfer(self, chains: transfer.Chains) -> transfer.Transfer | None:
         if self._writer.replica.node == self._reader.replica.node:
-            return
+            return None
+        with self._baselines.agents.client(self._reader.replica.node) as agent:
+            return transfer.prefetch(agent, chains)
 
-        moved = transfer.prefetch(self._reader.agent, chains)
-        self._result.transferred_bytes = moved.size_bytes
-        self._result.transfer_bytes_per_s = moved.size_bytes / moved.seconds
 
-    def _load(self, quiz: Quiz) -> None:
-        """Have the reader load the document. Reports are found by a prompt's length, so this one has its own."""
-        reply = self._reader.api.complete(quiz.document[:-2])
-        report = self._reader.report_of(reply)
+def _without_turn(judgement: Judgement, written: Baseline) -> Judgement:
+    if judgement.verdict == "passed" and written.is_reloaded:
+        reason = "the writer's own KV cache has not kept the document, so both answers rest on kvmesh: try again"
+        return Judgement("not_proven", reason)
+    return judgement
 
-        sources = report.get("prompt_tokens") or {}
-        loaded = sum(sources.get(source, 0) for source in ("memory", "disk", "peer"))
-        if reply.cached_tokens is not None:
-            loaded = min(loaded, reply.cached_tokens)
-        self._result.loaded_tokens = loaded
 
-        if loaded < LOADED_SHARE_MIN * len(quiz.document):
-            reasons = ", ".join(dict.fromkeys(miss["reason"] for miss in report["misses"])) or "no miss reason"
-            raise NotProvenError(
-                f"no hit: the reader has loaded {loaded} of {len(quiz.document)} tokens ({reasons}). See its log, and "
-                "kvmesh explain --last 20 on its host"
-            )
-        self._result.ttft_hit_s = reply.ttft_s
-
-    def _prefill(self, prompt: Sequence[int]) -> tuple[str, float]:
-        """Have the reader prefill a prompt under a fresh salt. Returns that salt, and the TTFT."""
-        salt = f"kvmesh-doctor-{secrets.token_hex(16)}"
-        reply = self._reader.api.complete(prompt, salt)
-
-        sources = self._reader.report_of(reply).get("prompt_tokens") or {}
-        cached = reply.cached_tokens or len(prompt) - sources.get("computed", 0)
-        if cached:
-            raise NotProvenError(
-                f"the full prefill had a hit of {cached} tokens: the engine, or a proxy before it, ignores cache_salt"
-            )
-        return salt, reply.ttft_s
-
-    def _answers(self, document: list[int], quiz: Quiz, salt: str = "") -> Answers:
-        """The reader's replies to the questions. The quiz's own document must be cached, or each would prefill it."""
-
-        def answer(question: list[int]) -> Probabilities:
-            reply = self._ask(document + question, salt)
-            if document is quiz.document and self._cached_tokens(reply) < LOADED_SHARE_MIN * len(document):
-                raise NotProvenError("the reader has evicted the document between two questions: try again")
-            return reply.probabilities
-
-        return [[answer(question) for question in group] for group in quiz.questions]
-
-    def _ask(self, prompt: Sequence[int], salt: str) -> Reply:
-        reply = self._reader.api.complete(prompt, salt)
-        if not reply.probabilities:
-            raise NotProvenError("the reader returns no log probabilities")
-        return reply
-
-    def _cached_tokens(self, reply: Reply) -> int:
-        if reply.cached_tokens is not None:
-            return reply.cached_tokens
-
-        sources = self._reader.report_of(reply).get("prompt_tokens") or {}
-        return reply.prompt_tokens - sources.get("computed", 0)
+def _why(hit: Hit) -> str:
+    return ", ".join(hit.miss_reasons) or "no miss reason"

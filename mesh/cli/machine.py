@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -38,14 +39,15 @@ Peer = Annotated[
 ]
 Gpu = Annotated[bool, typer.Option("--gpu", help="Check the correctness and bandwidth of GPU copies instead.")]
 Answers = Annotated[
-    bool, typer.Option("--answers", help="Check on running engines that a peer's KV cache changes no answer instead.")
+    bool,
+    typer.Option("--answers", help="Check running engines' answers after a hit from a peer instead."),
 ]
 Pairs = Annotated[
     list[str] | None,
     typer.Option(
         metavar="WRITER,READER",
         help="For --answers: two nodes or engine URLs to try. Repeatable.",
-        show_default="each model, GPU type and TP size",
+        show_default="all engines",
     ),
 ]
 Controller = Annotated[
@@ -92,8 +94,8 @@ def doctor(
         from kvmesh.cli.doctor.answers import check_answers
 
         socket = None if controller else agent_flags.socket
-        with options.open_cluster_client(socket, controller, node.key_file) as entry:
-            return check_answers(entry, node.key_file, pair or (), as_json=output.as_json)
+        open_entry = partial(options.open_cluster_client, socket, controller, node.key_file)
+        return check_answers(open_entry, node.key_file, pair or (), as_json=output.as_json)
 
     if gpu:
         findings = _gpus()

@@ -109,7 +109,7 @@ class Engine:
 
     def check_awake(self) -> None:
         """Raises `UnreachableError` if the engine is asleep or paused: requests would wait until it is woken."""
-        for path in list(self._sleep_paths):
+        for path in self._sleep_paths:
             try:
                 with self._opener.open(self._request(path), timeout=30) as response:
                     is_asleep = says_asleep(path, response.status, response.read())
@@ -121,7 +121,7 @@ class Engine:
             if is_asleep:
                 raise UnreachableError(f"the engine at {self.url} sleeps or is paused: wake it")
             if is_asleep is None:
-                self._sleep_paths.remove(path)
+                self._sleep_paths = [other for other in self._sleep_paths if other != path]
 
     def _request(self, path: str, data: bytes | None = None) -> urllib.request.Request:
         return urllib.request.Request(self.url + path, data, self._headers)  # noqa: S310 - parse_url takes http alone

@@ -66,6 +66,29 @@ def back_up(pool, _device_pool, host_indices, device_indices, *_, **__):
             host[where] = tensor[device_indices]
 
 
+def extend_new_tokens(_backend, query, output, k_cache, v_cache, slots, requests, lengths, prefixes, *_, **options):
+    """Causal attention for the new tokens only. SGLang's CPU backend pads them to the whole prompt, so that a short
+    question costs as much as the document before it."""
+    import torch
+
+    assert options["causal"]
+    assert options.get("sliding_window_size") in (None, -1)
+
+    start = 0
+    for request, length, prefix in zip(requests.tolist(), lengths.tolist(), prefixes.tolist(), strict=True):
+        new = slice(start, start + length - prefix)
+        cached = slots[request, :length]
+        inputs = (tensor.transpose(0, 1)[None] for tensor in (query[new], k_cache[cached], v_cache[cached]))
+        mask = torch.arange(length) <= torch.arange(prefix, length)[:, None]
+
+        mixed = torch.nn.functional.scaled_dot_product_attention(
+            *inputs, mask, scale=options["scaling"], enable_gqa=True
+        )
+        output[new] = mixed[0].transpose(0, 1)
+        start = new.stop
+    return output
+
+
 def main():
     os.environ["SGLANG_USE_CPU_ENGINE"] = "1"
     models = Path(importlib.util.find_spec("sglang").origin).parent / "srt" / "models"
@@ -86,6 +109,8 @@ def main():
     mha.MHATokenToKVPoolHost.backup_from_device_all_layer = back_up
     # SGLang needs this fill value to pad batches under data-parallel attention.
     TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda _: 1
+    if os.environ.get("ATTENDS_FROM_NEW_TOKENS"):
+        TorchNativeAttnBackend._run_sdpa_forward_extend = extend_new_tokens
     common._cuda_host_register = lambda *_, **__: None
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # by default SGLang requires 10 GiB of RAM to stay free
 

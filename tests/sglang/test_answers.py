@@ -7,7 +7,7 @@ import pytest
 
 import kvmesh
 from tests.sglang.servers import SGLang, text
-from tests.support.answers import check_pair, smollm2
+from tests.support.answers import assert_all_passed, check, check_pair, smollm2
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 
@@ -23,7 +23,8 @@ def engine_states(mesh):
     return [engine["state"] for node in mesh.nodes()["nodes"] for engine in node["engines"]]
 
 
-def test_equal_weights_pass_and_the_base_models_under_the_same_revision_fail(tmp_path):
+def test_equal_weights_pass_and_the_base_models_under_the_same_revision_fail(tmp_path, monkeypatch):
+    monkeypatch.setenv("ATTENDS_FROM_NEW_TOKENS", "1")  # see cpu_server.py
     instruct = smollm2(tmp_path / "instruct")
     models = {"a": instruct, "b": instruct, "base": smollm2(tmp_path / "base", is_base=True)}
 
@@ -41,8 +42,7 @@ def test_equal_weights_pass_and_the_base_models_under_the_same_revision_fail(tmp
         wait_until(lambda: sum(len(model.engine_urls) for model in mesh.cluster_models()) >= 3, 60, "all report")
         wait_until(lambda: engine_states(mesh) == ["up"] * 3, 60, "none is starting")
 
-        code, row = check_pair(cluster, agent, "a,b")
-        assert (code, row["reason"], row["loaded_tokens"]) == (0, "", 3072)
+        assert_all_passed(*check(cluster, agent, "--pair", "a,b"))
 
         code, row = check_pair(cluster, agent, "base,b")
         assert (code, row["verdict"]) == (1, "failed")

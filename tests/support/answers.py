@@ -26,11 +26,29 @@ def smollm2(folder, *, is_base=False):
     return folder
 
 
-def check_pair(cluster, agent, pair):
-    """The exit code, and the pair's row of ``--json``."""
-    ran = cluster.command("doctor", "--answers", "--json", "--agent", str(agent.socket), "--pair", pair, timeout_s=900)
+def check(cluster, agent, *flags):
+    """The exit code, and the document of ``--json``."""
+    ran = cluster.command("doctor", "--answers", "--json", "--agent", str(agent.socket), *flags, timeout_s=900)
     assert ran.stdout, ran.stderr
 
-    [row] = json.loads(ran.stdout)["pairs"]
-    print({name: value for name, value in row.items() if name not in ("model", "writer", "reader", "reason")})
-    return ran.returncode, row
+    document = json.loads(ran.stdout)
+    for row in document["pairs"]:
+        figures = {name: round(value, 3) for name, value in row.items() if isinstance(value, float)}
+        print(
+            row["writer"]["node"], row["reader"]["node"], row["verdict"], figures, row["reason"], row["untried_paths"]
+        )
+    return ran.returncode, document
+
+
+def check_pair(cluster, agent, pair):
+    """The exit code, and the pair's row."""
+    code, document = check(cluster, agent, "--pair", pair)
+    [row] = document["pairs"]
+    return code, row
+
+
+def assert_all_passed(code, document):
+    """Also with a later turn."""
+    assert code == 0, document
+    for row in document["pairs"]:
+        assert (row["loaded_tokens"], row["untried_paths"].get("decode")) == (3072, None)

@@ -5,11 +5,12 @@ import os
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
-from tests.support.answers import check_pair, smollm2
+from tests.support.answers import assert_all_passed, check, check_pair, smollm2
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -18,7 +19,7 @@ from tests.vllm.servers import Servers
 RUNS = range(int(os.environ.get("KVMESH_ANSWERS_RUNS", "1")))
 FLAGS = (
     *("--dtype", "bfloat16", "--served-model-name", "m"),
-    *("--worker-extension-cls", "tests.vllm.emulated_bfloat16.Extension"),
+    *("--worker-extension-cls", "tests.vllm.wrong_loads.Extension"),
 )
 OWN_FLAGS = {"a": ("--api-key", "secret", "--no-enable-prompt-tokens-details"), "b": (), "base": ()}
 
@@ -36,7 +37,9 @@ def fleet(tmp_path_factory):
         for name, flags in OWN_FLAGS.items():
             port = free_port()
             seeds = [process.gossip_address for process in cluster.processes]
-            agent = cluster.agent(name, memory="512MiB", join=seeds, flags=["--engine", f"http://127.0.0.1:{port}"])
+            disk = ["--disk", f"{tmp_path_factory.mktemp('disk')}:256MiB"] * (name == "b")
+            agent_flags = ["--engine", f"http://127.0.0.1:{port}", *disk]
+            agent = cluster.agent(name, memory="512MiB", join=seeds, flags=agent_flags)
             engines[name] = (base if name == "base" else instruct).start(
                 name, agent.socket, flags=FLAGS + flags, port=port, wait=False,
                 extra={"revision": "1", "tails": True},
@@ -49,15 +52,32 @@ def fleet(tmp_path_factory):
         for engine in engines.values():
             engine.wait_ready()
         wait_until(are_up, 60, "the engines report their model")
-        yield SimpleNamespace(check=lambda pair: check_pair(cluster, agent, pair), **engines)
+        yield SimpleNamespace(check=partial(check_pair, cluster, agent), run=partial(check, cluster, agent), **engines)
 
 
 @pytest.mark.parametrize("run", RUNS)
-@pytest.mark.parametrize("pair", ["a,b", "b,a"])
-def test_equal_weights_pass(fleet, pair, run):
-    code, row = fleet.check(pair)
+def test_equal_weights_pass_also_from_a_disk(fleet, run):
+    code, document = fleet.run("--pair", "a,b", "--pair", "b,a")
 
-    assert (code, row["verdict"], row["reason"], row["loaded_tokens"]) == (0, "passed", "", 3072)
+    assert_all_passed(code, document)
+    assert ["disk" in row["untried_paths"] for row in document["pairs"]] == [True, False]
+
+
+@pytest.mark.parametrize("run", RUNS)
+@pytest.mark.parametrize(
+    ("load", "reason"),
+    [((12, 2, 7), "the reader cannot recall"), ((2, 0, 1), "saved while decoding")],
+    ids=["the document", "the later turn"],
+)
+def test_one_misplaced_chunk_fails(fleet, load, reason, run):
+    fleet.b.post("/collective_rpc", {"method": "misplace_chunk", "args": list(map(str, load))}).close()
+    try:
+        code, row = fleet.check("a,b")
+    finally:
+        fleet.b.post("/collective_rpc", {"method": "load_rightly"}).close()
+
+    assert (code, row["verdict"]) == (1, "failed")
+    assert reason in row["reason"]
 
 
 def test_equal_weights_pass_under_traffic(fleet):
@@ -80,7 +100,9 @@ def test_equal_weights_pass_under_traffic(fleet):
 
 
 @pytest.mark.parametrize("run", RUNS)
-def test_base_and_instruct_weights_under_one_revision_fail(fleet, run):
-    code, row = fleet.check("b,base" if run % 2 else "base,b")
+def test_base_weights_under_the_same_revision_fail_and_are_named(fleet, run):
+    code, document = fleet.run()
 
-    assert (code, row["verdict"]) == (1, "failed")
+    assert (code, [engine["node"] for engine in document["odd"]]) == (1, ["base"])
+    for row in document["pairs"]:
+        assert row["verdict"] == ("failed" if "base" in (row["writer"]["node"], row["reader"]["node"]) else "passed")

@@ -13,7 +13,10 @@ import kvmesh
 from kvmesh.keys import descriptions
 from kvmesh.keys.heads import PAGES
 from kvmesh.keys.namespace import TensorSpec
+from tests.support.answers import assert_all_passed, check
+from tests.support.cluster import Cluster
 from tests.support.gemma import gemma
+from tests.support.ports import free_port
 from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm.servers import PYTHON, Servers
@@ -65,3 +68,21 @@ def test_sliding_window_cache_loads_from_peer_and_affects_output(
         assert right.cached == TOKENS // 256 * 256
         assert right.tokens == computed.tokens
         assert right.logprobs == pytest.approx(computed.logprobs, abs=1e-4)
+
+
+def test_doctor_passes_the_answers_of_healthy_replicas(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster, Servers(tmp_path, gemma(PYTHON)) as servers:
+        engines = []
+        for name in "ab":
+            port = free_port()
+            seeds = [process.gossip_address for process in cluster.processes]
+            agent = cluster.agent(name, memory="1GiB", join=seeds, flags=["--engine", f"http://127.0.0.1:{port}"])
+            engines.append(servers.start(name, agent.socket, flags=("--max-model-len", "4096"), port=port, wait=False))
+
+        for engine in engines:
+            engine.wait_ready()
+            wait_until(lambda engine=engine: "has read the weights" in engine.log, 60, "the engine shares")
+        with kvmesh.connect(agent.socket) as mesh:
+            wait_until(lambda: sum(len(model.engine_urls) for model in mesh.cluster_models()) == 2, 60, "both report")
+
+        assert_all_passed(*check(cluster, agent))

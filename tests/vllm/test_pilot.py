@@ -66,7 +66,9 @@ def run_in_one_shell(blocks):
 
 
 def without_numbers(output):
-    """The words of `output`, with numbers and durations replaced: ports and times differ between runs."""
+    """The words of `output`, with numbers and durations replaced: ports and times differ between runs. So does the
+    order of doctor's lines of progress, which are left out."""
+    output = re.sub(r"^kvmesh: pair .*\n", "", output, flags=re.MULTILINE)
     return re.sub(r"\d[\d.,:]*( ?m?s\b|m\b)?", "N", output).split()
 
 

@@ -23,7 +23,7 @@ def warn_of_host_pool(host_pages: int, gpu_pages: int, notices: Notices) -> None
     """Warn of a host pool that is smaller than the GPU's cache. A size of 0 is unknown.
 
     SGLang passes a page to its storage only from the host pool. The flags do not show that pool's size, which SGLang
-    lowers if the host is short of memory (``hicache_auto_size.py``).
+    lowers if the host is short of memory (``sglang/srt/mem_cache/hicache_auto_size.py``).
     """
     if 0 < host_pages < gpu_pages:
         notices.warn(

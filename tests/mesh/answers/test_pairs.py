@@ -1,12 +1,16 @@
 """Which engines ``doctor --answers`` tries with each other."""
 
 import json
+from collections import Counter
 from dataclasses import replace
 
 import pytest
 
-from kvmesh.answers.pairs import default_pairs, named_pair, why_unshared
+import kvmesh
+from kvmesh.answers.pairs import default_pairs, named_pair, not_reading, why_unshared
 from kvmesh.answers.replicas import Agents, Replica
+from kvmesh.answers.rounds import Row, cross_checks, odd_replicas
+from kvmesh.answers.trial import Result
 from kvmesh.cli.entry import main
 from kvmesh.keys.namespace_set import AttentionWindow, NamespaceSet
 from kvmesh.protocol.engine_report import EngineReport, LoadTerms
@@ -16,34 +20,75 @@ from tests.support.content import space_of
 SPACE = replace(space_of(8192), layout="vllm 0.36")
 
 
-def replica(node, gpu="H100", tp=8, name="m", loads=True, reshards=True, indexer="", **fields):
+def replica(node, gpu="H100", tp=8, name="m", loads=True, saves=True, reshards=True, indexer="", **fields):
     space = replace(SPACE, shard=(0, tp), **fields)
     spaces = [space, replace(space, layout=indexer)] if indexer else [space]
     namespaces = NamespaceSet.of((member, AttentionWindow()) for member in spaces)
-    return Replica(node, f"http://{node}:8000", name, space, namespaces, LoadTerms(loads=loads, reshards=reshards), gpu)
+    terms = LoadTerms(loads=loads, saves=saves, reshards=reshards)
+    return Replica(node, f"http://{node}:8000", name, space, namespaces, terms, gpu)
 
 
 def names(*replicas):
-    return [(writer.node, reader and reader.node) for writer, reader in default_pairs(replicas)]
+    return {(writer.node, reader and reader.node) for writer, reader in default_pairs(replicas)}
 
 
-def test_each_gpu_type_and_tp_size_of_a_large_fleet_writes_once_and_reads_once():
-    variants = [("B200", 4), ("H100", 4), ("H100", 8)]
-    fleet = [replica(f"n{host}", *variants[host % 3]) for host in range(64) for _ in range(8)]
+@pytest.mark.parametrize("variants", [[("", 8)], [("B200", 4), ("H100", 4), ("H100", 8)]], ids=["unknown", "mixed"])
+def test_each_engine_of_a_large_fleet_writes_once_and_reads_once_from_another_node(variants):
+    fleet = [replica(f"n{host}", *variants[host % len(variants)]) for host in range(64) for _ in range(8)]
 
-    for side in zip(*default_pairs(fleet), strict=True):
-        assert sorted((engine.gpu, engine.shards) for engine in side) == variants
+    pairs = list(default_pairs(fleet))
+
+    assert all(Counter(side) == Counter(fleet) for side in zip(*pairs, strict=True))
+    assert all(writer.node != reader.node for writer, reader in pairs)
+    assert not_reading(fleet, pairs) == []
+    if len(variants) > 1:
+        crossing = [pair for pair in pairs if len({(engine.gpu, engine.shards) for engine in pair}) == 2]
+        assert {(writer.gpu, writer.shards) for writer, _ in crossing} == set(variants)
 
 
-def test_pair_crosses_the_network_and_has_a_reader_that_loads():
-    assert names(replica("a"), replica("a"), replica("b")) == [("a", "b")]
-    assert names(replica("a"), replica("b", loads=False)) == [("b", "a")]
-    assert names(replica("a"), replica("b", tp=4, loads=False)) == [("b", "a")]
+def test_every_producer_writes_and_every_consumer_reads():
+    producers = [replica(node, loads=False) for node in "ab"]
+    consumers = [replica(node, saves=False) for node in "cde"]
+
+    pairs = list(default_pairs(producers + consumers))
+
+    assert ({pair.writer for pair in pairs}, {pair.reader for pair in pairs}) == (set(producers), set(consumers))
+    assert not_reading(producers + consumers, pairs) == [f"{each} reads nothing: it only saves" for each in producers]
+
+
+def test_engine_for_which_nobody_saves_is_named():
+    fleet = [replica("a"), replica("b", saves=False)]
+
+    assert names(*fleet) == {("a", "b")}
+    assert not_reading(fleet, list(default_pairs(fleet))) == [f"{fleet[0]} reads nothing: no other engine saves for it"]
 
 
 def test_models_are_paired_by_their_namespaces_whatever_their_served_names():
-    assert names(replica("a"), replica("b", name="tuned")) == [("a", "b"), ("b", "a")]
-    assert names(replica("a"), replica("b", name="tuned", revision="2")) == [("a", None), ("b", None)]
+    assert names(replica("a"), replica("b", name="tuned")) == {("a", "b"), ("b", "a")}
+    assert names(replica("a"), replica("b", name="tuned", revision="2")) == {("a", None), ("b", None)}
+
+
+def odd_ones(fleet, differs):
+    """The engines that both rounds blame, if `differs` says which pairs do."""
+    rows = [Row(pair, Result(answers_differ=differs(*pair))) for pair in default_pairs(fleet)]
+    rows += [Row(pair, Result(answers_differ=differs(*pair))) for pair in cross_checks(rows)]
+    return set(odd_replicas(rows))
+
+
+@pytest.mark.parametrize("role", ["writer", "reader", "both"])
+@pytest.mark.parametrize(("size", "numbers"), [(3, [0]), (3, [2]), (4, [1]), (8, [0, 4]), (64, [7, 20, 63])])
+def test_odd_replicas_are_blamed_and_their_partners_are_not(size, numbers, role):
+    fleet = [replica(f"n{number}") for number in range(size)]
+    odd = {fleet[number] for number in numbers}
+
+    def differs(writer, reader):
+        return (writer in odd and role != "reader") or (reader in odd and role != "writer")
+
+    assert odd_ones(fleet, differs) == odd
+
+
+def test_nobody_is_blamed_if_no_pair_agrees():
+    assert odd_ones([replica("a"), replica("b")], lambda *_: True) == set()
 
 
 @pytest.mark.parametrize(
@@ -60,7 +105,7 @@ def test_models_are_paired_by_their_namespaces_whatever_their_served_names():
 def test_engines_that_share_nothing_are_named_with_their_field_and_tried_among_themselves(usual, other, field):
     fleet = [replica("a", **usual), replica("b", **usual), replica("c", **usual | other), replica("d", **usual | other)]
 
-    assert names(*fleet) == [("a", "b"), ("c", "d"), ("a", "c")]
+    assert names(*fleet) == {("a", "b"), ("b", "a"), ("c", "d"), ("d", "c"), ("a", "c")}
     assert field in why_unshared(fleet[0], fleet[2])
 
 
@@ -114,10 +159,10 @@ def test_loopback_url_of_another_host_is_not_tried(agents):
     agents.start("a")
     mesh = agents.mesh("a")
     mesh.tell_load(0, serves={"m": SPACE}, url="http://127.0.0.1:1")
-    cluster = Agents(mesh, connect=None)
+    cluster = Agents(lambda: kvmesh.connect(mesh.socket), connect=None)
     cluster._boot_id = "another host's"
 
-    replicas, [obstacle] = cluster.replicas()
+    replicas, [obstacle], _ = cluster.census()
 
     assert not replicas
     assert "loopback URL of another host" in obstacle
