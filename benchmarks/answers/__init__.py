@@ -1,0 +1,1 @@
+"""The calibration of ``kvmesh doctor --answers``: ``python -m benchmarks.answers``."""
