@@ -136,7 +136,7 @@ class _Pool:
         self.head_dim = HEAD_DIM
         self.start_layer = 0
         self.end_layer = LAYERS
-        tokens = PAGES * PAGE
+        tokens = self.size = PAGES * PAGE
         order = {"layer_first": (LAYERS, tokens), "page_first": (tokens, LAYERS)}
         if layout not in order:
             raise ValueError(f"no such layout: {layout}")
