@@ -38,3 +38,8 @@ def listed(names: Collection[str]) -> str:
 def short_hashes(text: str) -> str:
     """The text with each hexadecimal hash cut to its first eight digits, as in a model's revision."""
     return re.sub(r"\b([0-9a-f]{8})[0-9a-f]{8,}\b", r"\1", text)
+
+
+def natural_order(name: str) -> list[tuple[int, str]]:
+    """A sort key that orders node-2 before node-10."""
+    return [(len(part) if part.isdigit() else 0, part) for part in re.split(r"(\d+)", name)]

@@ -29,7 +29,7 @@ COLUMNS = (
     Column("cause", lambda row: row["cause"]),
     Column("requests", lambda row: human_count(row["requests"]), number=True),
     Column("lost tokens", lambda row: human_count(row["lost_tokens"]), number=True),
-    Column("clients", lambda row: ", ".join(row.get("clients", ())), name=True),
+    Column("clients", lambda row: ", ".join(row.get("clients", ())), listing=True),
 )
 TEXT_COLUMNS = 80
 LOG_LIMITS = (

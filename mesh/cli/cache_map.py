@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, NamedTuple
 
 import typer
@@ -20,9 +20,11 @@ from kvmesh.cli.output import (
     print_line,
     print_table,
 )
+from kvmesh.cli.prefix_map import MappedPrefix, print_prefixes, read_prefixes
 from kvmesh.protocol.responses.cache_map import Cached, IndexedNode, LabelRow, MapResponse, ModelRow, NamespaceRow, Size
 
 ROWS_SHOWN = 6
+PREFIXES_SHOWN = 5
 """The maximum number of rows per table in the overview, chosen so that the overview fits on one screen."""
 NAMESPACE_DIGITS = 12
 """How many hex digits of a namespace id a table shows. The JSON document has all 32."""
@@ -35,17 +37,23 @@ class By(enum.StrEnum):
     NODE = "node"
     TENANT = "tenant"
     NAMESPACE = "namespace"
+    PREFIX = "prefix"
 
 
 def map_(
     *,
     by: Annotated[
         By | None,
-        typer.Option(help="Show one view with all its rows.", show_default="the largest rows of the first three"),
+        typer.Option(
+            help="Show one view with all its rows: prefix, model, node, tenant or namespace.",
+            show_default="an overview",
+        ),
     ] = None,
     cluster: ClusterFlags,
 ) -> int:
-    """Show which models are cached, how much, and on which nodes.
+    """Show which prefixes and models are cached, and on which nodes.
+
+    The prefixes are those whose loads have saved the most prefill time. With --json, only --by prefix lists them.
 
     "tokens" and "distinct" count a chunk once, however many nodes hold it; "copies" is how many do on average. "memory"
     and "disk" count every copy. A model's row includes all of its shards, layer kinds, tails and cache salts.
@@ -59,17 +67,27 @@ def map_(
         if document.get("models") and not cluster.as_json:
             served = client.cluster_models()
 
+        prefixes = []
+        if document["entries"] and (by is By.PREFIX or not (by or cluster.as_json)):
+            prefixes = read_prefixes(client, None if by else PREFIXES_SHOWN + 1)
+
     if cluster.as_json:
-        print_json(document)
+        print_json({**document, "prefixes": prefixes} if by is By.PREFIX else document)
         return 0
 
     nodes = counted(len(document["nodes"]), "node")
     state = _index_state(document, is_isolated=is_isolated)
     print_line(f"{counted(document['entries'], 'chunk')} on {nodes}; the index is {state}")
+    if by is By.PREFIX or prefixes:
+        _print_prefixes(document, prefixes, is_whole=by is By.PREFIX)
+
+    if by is By.PREFIX:
+        return 0
     if by is By.NAMESPACE or not document.get("models"):
         _print_namespaces(document)
     else:
-        _print_models(document, by, {tag_of(model.space.tenant): model.space.tenant for model in served})
+        tenant_names = {tag_of(model.space.tenant): model.space.tenant for model in served}
+        _print_models(document, by, tenant_names, has_prefixes=bool(prefixes))
     return 0
 
 
@@ -82,13 +100,28 @@ def _index_state(document: MapResponse, *, is_isolated: bool) -> str:
     return "complete" if document["complete"] else "not complete yet"
 
 
-def _print_models(document: MapResponse, by: By | None, tenant_names: Mapping[str, str]) -> None:
+def _print_prefixes(document: MapResponse, prefixes: Sequence[MappedPrefix], *, is_whole: bool) -> None:
+    if not prefixes:
+        print_line("no cached prefix has been loaded from kvmesh yet")
+        return
+
+    shown = prefixes if is_whole else prefixes[:PREFIXES_SHOWN]
+    print_line("")
+    print_prefixes(shown, [node["name"] for node in document["nodes"]])
+    if len(prefixes) > len(shown):
+        print_line("and more: kvmesh map --by prefix")
+
+
+def _print_models(document: MapResponse, by: By | None, tenant_names: Mapping[str, str], *, has_prefixes: bool) -> None:
     """Print all rows of the view `by`, or else an overview with the largest rows of several views."""
     models = _named_models(document)
     has_tenants = any(row["tenant"] for model in document["models"] for row in model["by_tenant"])
     if by:
         views = [by]
         rows_max = None
+    elif has_prefixes:
+        views = [By.MODEL, By.TENANT if has_tenants else By.NODE]
+        rows_max = ROWS_SHOWN // 2
     elif has_tenants:
         views = [By.MODEL, By.NODE, By.TENANT]
         rows_max = ROWS_SHOWN - 2

@@ -80,17 +80,17 @@ NODE_COLUMNS: tuple[Column[MemberRow], ...] = (
     Column("name", lambda node: node["name"], name=True),
     Column("role", lambda node: "cache" if node.get("cache_node") else node["role"]),
     Column("state", lambda node: node["state"]),
-    Column("address", lambda node: node["address"]),
+    Column("address", lambda node: node["address"], spare=True),
     Column("engines", lambda node: _engines(node), name=True),
-    Column("version", lambda node: (node.get("version") or NOTHING).partition("+")[0], name=True, spare=True),
+    Column("version", lambda node: (node.get("version") or NOTHING).partition("+")[0], spare=True),
     Column("up", lambda node: human_age(node.get("up_s")), number=True, wide=True),
-    Column("chunks", lambda node: human_count(node["chunks"]), number=True),
+    Column("chunks", lambda node: human_count(node["chunks"]), number=True, spare=True),
     Column("bytes", lambda node: human_bytes(node["bytes"]), number=True),
     Column("changed", lambda node: human_age(node.get("head_age_s")), number=True, spare=True),
-    Column("rtt", lambda node: human_duration(node["rtt_s"]), number=True),
+    Column("rtt", lambda node: human_duration(node["rtt_s"]), number=True, spare=True),
     Column("transport", lambda node: node.get("backend") or NOTHING, wide=True),
     Column("bandwidth", lambda node: _rate(node.get("bytes_per_s")), number=True, wide=True),
-    Column("host", lambda node: _host(node.get("meta") or {}), name=True, wide=True),
+    Column("host", lambda node: _host(node.get("meta") or {}), wide=True),
 )
 
 

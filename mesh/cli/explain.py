@@ -189,17 +189,17 @@ INSPECT_COLUMNS: tuple[Column[tuple[int, InspectedChunk]], ...] = (
     Column("origin", lambda row: row[1].get("maker") or NOTHING, name=True),
     Column("reads", lambda row: human_count(row[1].get("reads")), number=True),
     Column("saved", lambda row: human_duration(row[1].get("saved_s")), number=True),
-    Column("state", lambda row: _state(row[1]) if row[1]["tier"] else "not cached", name=True),
+    Column("state", lambda row: _state(row[1]) if row[1]["tier"] else "not cached", listing=True),
 )
 
 
 COLUMNS = (
     Column("chunks"),
     Column("action"),
-    Column("cached on", name=True),
+    Column("cached on", listing=True),
     Column("fetch", number=True),
     Column("prefill", number=True),
-    Column("miss reason", name=True),
+    Column("miss reason", listing=True, repeats_cut=True),
 )
 
 
@@ -292,7 +292,7 @@ GET_COLUMNS: tuple[Column[RecentGet], ...] = (
     Column("found", lambda get: human_count(get["found"]), number=True),
     Column("fetched", lambda get: human_count(get["fetched"]), number=True),
     Column("took", lambda get: human_duration(get["took_s"]), number=True),
-    Column("miss reason", lambda get: _miss_reasons(get), name=True),
+    Column("miss reason", lambda get: _miss_reasons(get), listing=True, repeats_cut=True),
 )
 
 

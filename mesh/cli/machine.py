@@ -186,13 +186,13 @@ def _speed(peer: str, agent: Path | None) -> list[Finding]:
 
 
 def _print_findings(findings: list[Finding]) -> None:
-    columns = (Column("check"), Column("status"), Column("finding", name=True))
+    columns = (Column("check"), Column("status"), Column("finding", prose=True))
     print_table(columns, [[finding.name, finding.status, finding.what] for finding in findings])
 
     advice = list(dict.fromkeys((finding.name, finding.advice) for finding in findings if finding.advice))
     if advice:
         print_line("")
-        print_table((Column("check"), Column("what to do", name=True)), advice)
+        print_table((Column("check"), Column("what to do", prose=True)), advice)
     print_line("")
 
 
@@ -201,9 +201,12 @@ def demo(
         str | None,
         typer.Option(metavar="PATH", help="A transformers model directory.", show_default="SmolLM2-135M-Instruct"),
     ] = None,
+    stay: Annotated[
+        bool, typer.Option("--stay", help="Then keep it running, with a router, traffic and the web UI, until Ctrl-C.")
+    ] = False,
     as_json: AsJson = False,
 ) -> int:
     """Run a demo of KV cache sharing on this host. It starts a controller, three agents and two engines."""
     from kvmesh.demo import run
 
-    return run(json=as_json, model=model)
+    return run(json=as_json, model=model, stay=stay)

@@ -44,7 +44,7 @@ NODE_COLUMNS = (
     Column("node", name=True),
     Column("hit rate", number=True),
     Column("loaded", number=True),
-    Column("misses", name=True),
+    Column("misses", listing=True),
     Column("in", number=True, spare=True),
     Column("out", number=True, spare=True),
     Column("memory", number=True),
@@ -72,7 +72,7 @@ SOURCE_COLUMNS: tuple[Column[UsageRow], ...] = (
 )
 DISK_COLUMNS: tuple[Column[_NodeDisks], ...] = (
     Column("node", lambda node: node.name, name=True),
-    Column("state", lambda node: _disk_states(node), name=True),
+    Column("state", lambda node: _disk_states(node), listing=True),
     Column("used", lambda node: _share(node.tier["chunk_bytes"], node.tier["size_bytes"]), number=True),
     Column("pinned", lambda node: human_bytes(node.tier.get("pinned_bytes")), number=True),
     Column("written", lambda node: human_count(node.tier["written"]), number=True),

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -34,6 +33,7 @@ from kvmesh.queries.health_poll import HealthPoll
 from kvmesh.queries.top import RouterUsage
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.web import history
+from kvmesh.wording import natural_order
 
 NODES_SHOWN_MAX: Final = 256
 NAMESPACES_SHOWN_MAX: Final = 32
@@ -181,7 +181,7 @@ def _shown_agents(agents: Sequence[MemberRow]) -> list[MemberRow]:
     """Select the agents to show, sorted by name. If there are too many, prefer those that are not alive, then those
     with the most chunks."""
     ranked = sorted(agents, key=lambda node: (node["state"] == "alive", -int(node["chunks"])))
-    return sorted(ranked[:NODES_SHOWN_MAX], key=lambda node: _natural(node["name"]))
+    return sorted(ranked[:NODES_SHOWN_MAX], key=lambda node: natural_order(node["name"]))
 
 
 def _engine_states(routers: Iterable[RouterUsage]) -> dict[str, str]:
@@ -317,8 +317,3 @@ def _prefix(prefix: PrefixRow, names: Sequence[str], cluster: ClusterMap) -> dic
         "saved_prefill_s": round(prefix["saved_prefill_s"], 3),
         "held": [-(-chunks * runs.get(name, 0) // len(marks)) for name in names],
     }
-
-
-def _natural(name: str) -> list[tuple[int, str]]:
-    """A natural sort key, which orders node-2 before node-10."""
-    return [(len(part) if part.isdigit() else 0, part) for part in re.split(r"(\d+)", name)]

@@ -88,6 +88,9 @@ class FakeClusterClient:
     def map(self) -> Any:
         return self._document("map")
 
+    def top(self) -> Any:
+        return self.documents.get("top", {"prefixes": []})
+
     def keys(self, operation: str, key: bytes = b"") -> Any:
         self.asked.append((operation, key))
         return self._document("keys")

@@ -59,4 +59,4 @@ def test_demo_command_returns_exit_code_of_demo(cli: Cli, monkeypatch: pytest.Mo
     demo.run = lambda **given: told.append(given) or 1  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, "kvmesh.demo", demo)
     assert cli("demo", "--json", "--model", "/m").code == 1
-    assert told == [{"json": True, "model": "/m"}]
+    assert told == [{"json": True, "model": "/m", "stay": False}]

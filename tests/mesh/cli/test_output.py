@@ -4,6 +4,7 @@ import io
 import re
 
 import pytest
+from rich.cells import cell_len
 
 from kvmesh.cli.output import (
     Column,
@@ -61,33 +62,63 @@ def test_piped_table_is_plain_text_with_one_line_per_row(capsys: pytest.CaptureF
     assert {len(line) for line in lines} == {len(lines[0])}, "numbers end in one column"
 
 
+def printed(capsys, monkeypatch, wide, columns, rows):
+    monkeypatch.setenv("COLUMNS", str(wide))
+    print_table(columns, rows)
+    lines = capsys.readouterr().out.splitlines()
+    assert max(map(cell_len, lines)) <= wide
+    return lines
+
+
 @pytest.mark.parametrize("wide", [80, 120])
-def test_narrow_terminal_wraps_names_without_truncating(capsys: pytest.CaptureFixture[str], monkeypatch, wide: int):
-    monkeypatch.setenv("COLUMNS", str(wide))
-    print_table(COLUMNS, ROWS)
-    out = capsys.readouterr().out
-    assert max(map(len, out.splitlines())) <= wide
-    assert out.count("a") == 100 + 1, "the name is whole"
-    assert ("note" in out) == (wide == 120)
+def test_wide_column_goes_before_a_name_is_cut(capsys, monkeypatch, wide):
+    head, first, _ = printed(capsys, monkeypatch, wide, COLUMNS, ROWS)
+    assert ("note" in head, "a" * 100 in first) == (wide == 120, wide == 120)
 
 
-@pytest.mark.parametrize("wide", [30, 50, 80])
-def test_names_wrap_after_dot_or_dash(capsys: pytest.CaptureFixture[str], monkeypatch, wide: int):
-    names = ["gpu-node-017.rack4.dc2.example.com", "n2"]
-    monkeypatch.setenv("COLUMNS", str(wide))
-    columns = [Column("name", name=True), Column("state"), *(Column(f"figure {n}", number=True) for n in range(4))]
-    print_table(columns, [[name, "alive", "1", "2", "3", "4"] for name in names])
-    out = capsys.readouterr().out
-    assert max(map(len, out.splitlines())) <= wide
-    lines = out.split("\n\n")[0].splitlines()
-    parts = [line.split()[0] for line in lines[1:-1]]
-    assert "".join(parts) == names[0]
-    assert all(part[-1] in "-." for part in parts[:-1])
+@pytest.mark.parametrize(
+    ("wide", "shown"),
+    [
+        (40, ["ip-10-0-21-147.ec2.internal", "ip-10-0-30-210.ec2.internal"]),
+        (30, ["ip-10-0-21-147", "ip-10-0-30-210"]),
+        (14, ["…21-147", "…30-210"]),
+    ],
+)
+def test_names_lose_what_they_share_before_a_column_goes(capsys, monkeypatch, wide, shown):
+    rows = [["ip-10-0-21-147.ec2.internal", "alive"], ["ip-10-0-30-210.ec2.internal", "alive"]]
+    lines = printed(capsys, monkeypatch, wide, [Column("name", name=True), Column("state", wide=True)], rows)
+    assert [line.split() for line in lines[1:]] == [[name, "alive"] for name in shown]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["gpu1.rack1.example.com", "gpu1.rack2.example.com", "gpu1"],
+        ["meta-llama/Llama-3.3-70B-Instruct", "unsloth/Llama-3.3-70B-Instruct"],
+        ["first-long-start-1-and-a-long-end", "first-long-start-2-and-a-long-end", "first"],
+        ["名前" * 20 + "一", "名前" * 20 + "二"],
+    ],
+)
+@pytest.mark.parametrize("wide", [40, 50, 80])
+def test_different_names_stay_different(capsys, monkeypatch, names, wide):
+    columns = [Column("name", name=True), Column("n"), Column("figure")]
+    lines = printed(capsys, monkeypatch, wide, columns, [[name, "1", "1" * 20] for name in names])
+    assert len({line.split()[0] for line in lines[1 : 1 + len(names)]}) == len(names)
+
+
+def test_cut_reason_is_repeated_in_full_and_prose_wraps(capsys, monkeypatch):
+    reason = "other_namespace:3 (dtype is bfloat16 there)"
+    columns = [Column("n"), Column("why", listing=True, repeats_cut=True)]
+    _, row, *rest = printed(capsys, monkeypatch, 30, columns, [["1", reason]])
+    assert (row, " ".join(rest).split()) == ("1  other_namespace:3 (dtype i…", f"in full: {reason}".split())
+
+    _, *lines = printed(capsys, monkeypatch, 30, [Column("n"), Column("why", prose=True)], [["1", reason]])
+    assert " ".join(lines).split() == f"1 {reason}".split()
 
 
 @pytest.mark.parametrize("figures", range(12))
 @pytest.mark.parametrize("model", ["meta-llama/Llama-3.3-70B-Instruct", "Qwen/Qwen3-Coder-480B-A35B-Instruct-FP8"])
-def test_80_columns_keep_every_ordinary_column_and_a_model_name_within_two_lines(capsys, monkeypatch, model, figures):
+def test_80_columns_keep_every_ordinary_column_and_a_row_on_one_line(capsys, monkeypatch, model, figures):
     monkeypatch.setenv("COLUMNS", "80")
     numbers = [f"{n},000,111" for n in range(figures)]
     columns = [Column("node"), Column("model", name=True), *(Column("tokens") for _ in numbers), Column("answer")]
@@ -99,7 +130,7 @@ def test_80_columns_keep_every_ordinary_column_and_a_model_name_within_two_lines
     for section in out.split("\n\n"):
         _, first, *wrapped = section.splitlines()
         assert first.startswith("n1")
-        assert len(wrapped) <= 1
+        assert not wrapped
 
 
 def test_table_is_coloured_on_a_tty_and_markup_in_cells_is_not_interpreted(monkeypatch: pytest.MonkeyPatch):

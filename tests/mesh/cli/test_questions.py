@@ -73,8 +73,8 @@ def test_nodes_table_fits_80_columns(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": NODES}))
     out = cli("nodes", env={"COLUMNS": "80"}).out
     assert max(map(len, out.splitlines())) <= 80
-    for text in ("controller", "suspect", "127.0.0.1:41235", "12,345", "123.0 GiB", "0.31 ms"):
-        assert text in out
+    for text in ("inference-node-eu-17 ", "controller", "suspect", "127.0.0.1:41235", "12,345", "123.0 GiB"):
+        assert text in out.splitlines()[1]
     assert not {"host", "up", "changed"} & set(out.splitlines()[0].split())
 
 

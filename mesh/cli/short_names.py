@@ -1,0 +1,86 @@
+"""Shortens the names in a table's column for a narrow terminal. Names that differ stay different. Pure functions."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+ELLIPSIS: Final = "\N{HORIZONTAL ELLIPSIS}"
+SHORT_CELLS: Final = 12
+"""A name of up to this length keeps its start."""
+DROPPED_CELLS_MIN: Final = 4
+
+_WORD: Final = re.compile(r"[^\s,()]+")
+_HOST: Final = re.compile(r"([\w-]+)(?:\.[\w-]+)*\.[a-z]+(:\d+)?")
+_HUB_MODEL: Final = re.compile(r"(?:/?[\w.-]+/)+([\w.-]+)")
+
+
+def without_qualifiers(texts: Collection[str]) -> dict[str, str]:
+    """Each text without the domains of its host names, and without the organizations or folders of its models."""
+
+    def unqualified(word: str) -> str:
+        if host := _HOST.fullmatch(word):
+            return host[1] + (host[2] or "")
+        return model[1] if (model := _HUB_MODEL.fullmatch(word)) else word
+
+    return _replaced(texts, {word: unqualified(word) for word in _words(texts)})
+
+
+def without_shared_starts(texts: Collection[str]) -> dict[str, str]:
+    """Each text without the start that its names share with their like, as the pods of one workload do."""
+    alike = defaultdict(list)
+    for word in _words(texts):
+        alike[re.split(r"[-_]", word)[0]].append(word)
+
+    shorter: dict[str, str] = {}
+    for words in alike.values():
+        common = os.path.commonprefix(words)  # noqa: RUF071 - these are no paths
+        shared = re.sub(r"[^-_]*$", "", common)  # up to a separator
+        if len(words) > 1 and len(shared) >= DROPPED_CELLS_MIN and max(map(len, words)) > SHORT_CELLS:
+            shorter |= {word: ELLIPSIS + word[len(shared) :] for word in words}
+    return _replaced(texts, shorter)
+
+
+def cut_middle(text: str, cells: int) -> str:
+    """The text without its middle if it is wider than `cells`. Names mostly differ at their end."""
+    from rich.cells import cell_len
+
+    if cell_len(text) <= cells:
+        return text
+
+    start = _start(text, (cells - 1) // 2)
+    end = _start(text[::-1], cells - 1 - cell_len(start))[::-1]
+    return f"{start}{ELLIPSIS}{end}"
+
+
+def cut_end(text: str, cells: int) -> str:
+    """The text without its end if it is wider than `cells`."""
+    from rich.cells import cell_len
+
+    return text if cell_len(text) <= cells else _start(text, cells - 1).rstrip() + ELLIPSIS
+
+
+def _start(text: str, cells: int) -> str:
+    from rich.cells import cell_len
+
+    start = text[:cells]
+    while cell_len(start) > cells:
+        start = start[:-1]
+    return start
+
+
+def _words(texts: Iterable[str]) -> set[str]:
+    return {word for text in texts for word in _WORD.findall(text)}
+
+
+def _replaced(texts: Collection[str], shorter: Mapping[str, str]) -> dict[str, str]:
+    """The texts with their shorter words, but for those that would become equal to another."""
+    origins = defaultdict(list)
+    for word in _words(texts):
+        origins[shorter.get(word, word)].append(word)
+
+    unique = {words[0]: short for short, words in origins.items() if len(words) == 1}
+    return {text: _WORD.sub(lambda word: unique.get(word[0], word[0]), text) for text in texts}
