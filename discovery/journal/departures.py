@@ -6,8 +6,10 @@ fails or restarts loses all that it held. Each departure is 8 bytes in a table o
     index: 19 bits of the key    entry: 28 bits of the key | cause (2) | node (12) | seconds (22)
 
 A new departure replaces an older one with the same index, so the table has about the last `DEPARTURES_MAX`. Keys are
-hashes, so two chunks hardly ever agree in these 47 bits. The clock is passed to the constructor. Not thread-safe: use
-it only on discovery's event loop.
+hashes, so two chunks hardly ever agree in these 47 bits.
+
+The log also keeps a running total of the bytes that were evicted, for the forecast of what more cache would give. The
+clock is passed to the constructor. Not thread-safe: use it only on discovery's event loop.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from __future__ import annotations
 import enum
 import struct
 from array import array
+from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
@@ -23,6 +26,8 @@ DEPARTURES_MAX: Final = 1 << 19
 CORRUPT_EVICTION_WINDOW_S: Final = 60
 """An eviction within this time after a copy was found corrupt is attributed to the corruption, since a node evicts a
 corrupt copy soon after detecting it."""
+TOTALS_MAX: Final = 4096
+"""For how many seconds the total of evicted bytes is kept. Then every other one of the older half is dropped."""
 
 _CAUSE_BITS: Final = 2
 _NODE_BITS: Final = 12
@@ -63,6 +68,10 @@ class DepartureLog:
         self._began = clock()
         self._table = array("Q")
         self._nodes: dict[str, int] = {}
+
+        self._evicted_bytes = 0
+        self._totals: list[tuple[int, int]] = []
+        """Seconds with evictions, in rising order, each with the `_evicted_bytes` at its start."""
 
     def add(
         self,
@@ -112,6 +121,24 @@ class DepartureLog:
         now = self.clock()
         at = None if seconds == _UNKNOWN else now - (self._seconds(now) - seconds) % _UNKNOWN
         return Departure(list(self._nodes)[number], DepartureCause(how), at)
+
+    def count_evicted(self, size_bytes: int) -> None:
+        """Record that the cluster has just lost so many bytes, of which no node has another copy."""
+        second = int(self.clock() - self._began)
+        if not self._totals or self._totals[-1][0] < second:
+            if len(self._totals) >= TOTALS_MAX:
+                del self._totals[1 : TOTALS_MAX // 2 : 2]
+            self._totals.append((second, self._evicted_bytes))
+        self._evicted_bytes += size_bytes
+
+    def evicted_bytes_since(self, at: float) -> int:
+        """At least the bytes of `count_evicted` since the start of the second that `at` is in."""
+        if not self._totals:
+            return 0
+
+        later = bisect_left(self._totals, (int(at - self._began) + 1,))
+        _, total_bytes = self._totals[max(later - 1, 0)]
+        return self._evicted_bytes - total_bytes
 
     def _seconds(self, at: float) -> int:
         return int(at - self._began) % _UNKNOWN

@@ -20,7 +20,6 @@ from typing import Final
 
 import xxhash
 
-from kvmesh.discovery.journal.departures import DepartureLog
 from kvmesh.discovery.journal.index import ChunkIndex, HolderMasks, Run
 from kvmesh.discovery.journal.tally import Record, Tally
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
@@ -122,9 +121,12 @@ class Holdings:
         """
         return self._change(keys, None, 0, tiers, is_time_known=is_time_known)
 
-    def log_departures(self, departures: DepartureLog | None) -> None:
-        """Record chunks that lose their last copy in `departures`. Valid only if the index is private to this node."""
-        self._index.departures = departures
+    def log_departures(self, peers: ChunkIndex) -> None:
+        """Record chunks that lose their last copy in the log of `peers`, the index of the other nodes. Valid only if
+        this node's index is private to it."""
+        self._index.departures = peers.departures
+        self._index.is_shared_elsewhere = peers.shares
+        peers.is_shared_elsewhere = self._index.shares
 
     def close(self) -> None:
         """Remove the node from the index. Do not use this object afterwards."""

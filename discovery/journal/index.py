@@ -10,7 +10,7 @@ This module reads no clock, does no I/O, and is not thread-safe. Each `Holdings`
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -80,6 +80,8 @@ class ChunkIndex:
         """The size of the index, in (chunk, holder) pairs."""
         self.departures: DepartureLog | None = None
         """Where to record each chunk that loses its last fetchable (RAM or disk) copy; None to record nothing."""
+        self.is_shared_elsewhere: Callable[[bytes], bool] = lambda _key: False
+        """Whether a node outside this index has a fetchable copy. A process has its own chunks in a separate index."""
 
         self._equal: dict[HolderMasks, HolderMasks] = {}
         self._names: dict[int, str] = {}
@@ -127,6 +129,11 @@ class ChunkIndex:
             return []
         return [self._names[bit] for bit in _bits(copies.nodes & self._nodes)]
 
+    def shares(self, key: bytes) -> bool:
+        """Whether a node has a fetchable (RAM or disk) copy of `key`."""
+        copies = self.buckets[key[0]].get(key)
+        return copies is not None and copies.shared & self._nodes > 0
+
     def memory_mask(self, key: bytes) -> int:
         """The bits of the nodes that have `key` in memory."""
         copies = self.buckets[key[0]].get(key)
@@ -170,6 +177,8 @@ class ChunkIndex:
             former = self._former_holder(copies)
             if copies.shared & node:
                 self.departures.add(keys, name, DepartureCause.EVICTED, is_time_known=is_time_known)
+                last_copies = len(keys) - sum(map(self.is_shared_elsewhere, keys))
+                self.departures.count_evicted(last_copies * copies.size_bytes)
             elif former is not None:
                 self.departures.add(keys, *former)
 

@@ -162,7 +162,7 @@ class ClusterMap:
         """Include this process's own journal in lookups. Its chunks do not count towards `entries_max`."""
         self._own = journal
         journal.holdings.tally.rank_in(self.sizes)
-        journal.holdings.log_departures(self.index.departures)
+        journal.holdings.log_departures(self.index)
 
     def open(self, node: str) -> JournalReplica:
         """Create an empty replica for `node`, in place of any earlier one."""
@@ -241,6 +241,13 @@ class ClusterMap:
     def departure(self, key: bytes) -> Departure | None:
         """Where, when and why the chunk `key` lost its last fetchable (RAM or disk) copy; None if unknown."""
         return self.index.departure(key)
+
+    def evicted_bytes_since(self, at: float) -> int | None:
+        """How many bytes have lost their last copy by eviction since `Departure.at`. None if this index lacks nodes or
+        chunks, since it then sees only some of the losses."""
+        if self.index.departures is None or not self.complete:
+            return None
+        return self.index.departures.evicted_bytes_since(at)
 
     def damaged(self, node: str, key: bytes) -> None:
         """Log that the copy of `key` on `node` is corrupt. The node evicts it soon, or already has."""

@@ -49,7 +49,8 @@ def top(
     """Show live hit rates, savings, traffic and problems.
 
     One line divides the last hour's prompt tokens: from the engines' own caches, which would hit without kvmesh; from
-    kvmesh; lost to eviction; and new. The tables count from each agent's start.
+    kvmesh; lost to eviction; and new. Another says what twice the cache would have saved, once that is known. The
+    tables count from each agent's start.
 
     "hit rate" is the fraction of prompt tokens that came from the engine's own prefix cache, host memory, disk or a
     peer. "loaded" and "misses" count chunks. "in" and "out" are bytes transferred between nodes, per second in the live
@@ -135,6 +136,8 @@ def _notes(by: By, document: TopResponse) -> list[str]:
         lines.append("the table counts from each agent's start")
         if savings := document.get("savings"):
             lines += wrapped(savings["summary"])
+            if forecast := savings.get("forecast"):
+                lines += wrapped(forecast["summary"])
 
     routing = document.get("routing")
     if by is By.NODE and routing:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvmesh.limits import MEMORY_FACTOR
+from kvmesh.problems.forecast import forecast
 from kvmesh.problems.state import NO_STATS, ClusterState, ReportedDisk, problem
 from kvmesh.protocol.responses.agent_stats import RdmaStats
 from kvmesh.protocol.responses.problems import Problem
@@ -55,6 +56,11 @@ def _evictions(state: ClusterState) -> Iterator[Problem]:
 
     if all_tokens >= lost_tokens >= max(EVICTED_TOKENS_MIN, EVICTED_SHARE_MAX * all_tokens):
         evidence = f"{lost_tokens / all_tokens:.0%} of the cluster's recent prompt tokens were lost to eviction"
+        memory_bytes = sum(stats.store.capacity_bytes for stats in state.stats.values())
+        has_disks = any(stats.disk.disks for stats in state.stats.values())
+        if more := forecast(recent.values(), memory_bytes, has_disks=has_disks):
+            evidence += f"; {more['summary']}"
+
         remedy = "add --memory or a --disk; kvmesh router --trace and kvmesh replay tell how much"
         yield problem("evictions", [node for node, tokens in evicted.items() if tokens], evidence, remedy, alerts=False)
 

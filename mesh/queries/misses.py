@@ -48,6 +48,8 @@ class Miss(msgspec.Struct):
     """When that node lost the chunks."""
     differs: dict[str, Any] = {}
     """The namespace fields that differ on peers, each with the peers' value."""
+    distance_bytes: int | None = None
+    """For evicted chunks: how many bytes the cluster has evicted since the first of them went. None if unknown."""
 
     def document(self, now: float) -> MissedChunks:
         """The miss as JSON."""
@@ -99,6 +101,8 @@ class MissReasons:
             return [Miss(never_stored, len(keys) - start, differs=differs)]
 
         misses = [msgspec.structs.replace(first)]
+        lost_at = [first.at]
+        """For each of `misses`, when the first of its chunks was lost."""
         index = start + 1
         while index < len(keys):
             held = max((run.run_chunks for run in self._map.runs(keys, index)), default=0)
@@ -112,9 +116,15 @@ class MissReasons:
 
             if (miss.reason, miss.node) == (misses[-1].reason, misses[-1].node):
                 misses[-1].chunks += chunks
+                lost_at[-1] = _earlier(lost_at[-1], miss.at)
             else:
                 misses.append(msgspec.structs.replace(miss, chunks=chunks))
+                lost_at.append(miss.at)
             index += chunks
+
+        for miss, at in zip(misses, lost_at, strict=True):
+            if miss.reason is Reason.EVICTED and at is not None:
+                miss.distance_bytes = self._map.evicted_bytes_since(at)
         return misses
 
     def notes(self, space: Namespace) -> list[str]:
@@ -189,6 +199,10 @@ class MissReasons:
         fields = description_fields(description)
         differences = [differing_fields(fields, theirs) for theirs in self._spaces]
         return min(filter(None, differences), key=len, default={})
+
+
+def _earlier(at: float | None, other: float | None) -> float | None:
+    return None if at is None or other is None else min(at, other)
 
 
 def _is_variant(mine: dict[str, Any], theirs: dict[str, Any]) -> bool:

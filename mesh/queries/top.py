@@ -105,7 +105,11 @@ class Top:
         return {
             "nodes": nodes,
             "view_gap": "" if gap is None else gap.reason,
-            "savings": cluster_savings({node["name"]: node.get("recent") for node in nodes if not node["cache_node"]}),
+            "savings": cluster_savings(
+                {node["name"]: node.get("recent") for node in nodes if not node["cache_node"]},
+                sum(usage.memory_bytes for usage in answered),
+                has_disks=any(usage.disk for usage in answered),
+            ),
             "breaks": _breaks([router.breaks for router in routers.values() if router.breaks is not None]),
             "routing": _routing(routers.values()),
             "prefixes": _merged_prefixes(usage.prefixes for usage in answered),

@@ -250,6 +250,7 @@ class Usage:
             "prompt_tokens_by_model": {name: dict(tokens) for name, tokens in self._tokens_by_model.current().items()},
             "saved_prefill_s": round(self._saved_s, 6),
             "recent": self._recent.document(time.monotonic()),
+            "evicted": self._recent.evicted(),
         }
 
     def last(self, count: int, now: float, loss_of: Callable[[bytes], PrefixLoss | None]) -> list[RecentGet]:

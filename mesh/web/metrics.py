@@ -17,10 +17,11 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 
 from kvmesh.discovery import MemberState
-from kvmesh.protocol.responses.agent_stats import Durations, TenantRow
+from kvmesh.protocol.responses.agent_stats import Durations, EvictedTokens, TenantRow
 from kvmesh.protocol.responses.problems import CAUSES, Problem
 from kvmesh.protocol.responses.stats import RouterStats, StatsResponse, TransportStats
 from kvmesh.queries.tenants import NO_TENANT, OTHERS, UNKNOWN_TENANT
+from kvmesh.transport.limits import GIB
 from kvmesh.version import __version__
 
 Document = Mapping[str, Any]
@@ -88,7 +89,9 @@ METRICS: Final = (
     MetricSpec("gossip_health", "Local health score of gossip; 0 is healthy", "discovery.gossip.health"),
 )  # fmt: skip
 FETCH_DURATION: Final = "kvmesh_fetch_duration_seconds"
-NAMES: Final = (*(f"kvmesh_{metric.name}" for metric in METRICS), FETCH_DURATION)
+EVICTION_DISTANCE: Final = "kvmesh_eviction_distance_bytes"
+EVICTION_BOUNDS_BYTES: Final = tuple(GIB << power for power in range(17))
+NAMES: Final = (*(f"kvmesh_{metric.name}" for metric in METRICS), FETCH_DURATION, EVICTION_DISTANCE)
 MODEL_TOKENS: Final = "kvmesh_model_prompt_tokens_total"
 CACHE_NODE_METRICS: Final = (
     MetricSpec("cache_node_info", "Always 1; only cache nodes have it", "cache_node.info"),
@@ -138,6 +141,7 @@ def exposition_text(
     families += _tenant_families(stats.get("tenants", ()))
     if "gets" in stats:
         families.append(_model_tokens_family(stats["gets"]["prompt_tokens_by_model"]))
+        families.append(_eviction_family(stats["gets"]["evicted"]))
     if "router" in stats:
         families += _router_families(stats["router"])
 
@@ -175,6 +179,20 @@ def _model_tokens_family(tokens_by_model: Mapping[str, Mapping[str, int]]) -> Me
         for source, count in tokens.items():
             family.add_metric([model, source], count)
     return family
+
+
+def _eviction_family(evicted: EvictedTokens) -> Metric:
+    """Each token is one observation. Those whose distance is unknown are only in the last bucket."""
+    by_distance = {int(bound): tokens for bound, tokens in evicted["by_distance"].items()}
+    buckets: list[tuple[str, float]] = [
+        (str(float(limit)), sum(tokens for bound, tokens in by_distance.items() if bound <= limit))
+        for limit in EVICTION_BOUNDS_BYTES
+    ]
+    buckets.append(("+Inf", evicted["tokens"]))
+
+    text = "Prompt tokens lost to eviction, by how much more cache in the cluster would have kept them"
+    sum_bytes = sum(bound * tokens for bound, tokens in by_distance.items())
+    return HistogramMetricFamily(EVICTION_DISTANCE, text, buckets, sum_bytes)
 
 
 def _tenant_families(tenants: Iterable[TenantRow]) -> list[Metric]:

@@ -124,8 +124,6 @@ def test_every_dashboard_query_and_alert_series_returns_data(tmp_path: Path) -> 
             stream = b'{"prompt": [1], "stream": true}'
             urllib.request.urlopen(f"http://{nodes[-1].ready['proxy_address']}/v1/completions", stream).close()
             panels = json.loads((DEPLOY / "dashboard.json").read_text())["panels"]
-            queries = [
-                target["expr"].replace("$__rate_interval", "1m") for panel in panels for target in panel["targets"]
-            ]
+            queries = [re.sub(r"\$__\w+", "1m", target["expr"]) for panel in panels for target in panel["targets"]]
             for query in [*queries, *(series for rule in RULES for series in SERIES.findall(rule["expr"]))]:
                 wait_until(lambda query=query: values(query), 30, f"there is data for {query}")

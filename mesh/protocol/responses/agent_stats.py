@@ -181,6 +181,16 @@ class RecentTokens(TypedDict):
 
     period_s: float
     tokens: dict[str, int]
+    evicted_by_distance: NotRequired[dict[str, int]]
+    """The evicted tokens that so many more bytes of cache would have kept, by the upper bound of those bytes."""
+
+
+class EvictedTokens(TypedDict):
+    """The prompt tokens that were lost to eviction since the agent's start."""
+
+    tokens: int
+    by_distance: dict[str, int]
+    """As `RecentTokens.evicted_by_distance`. It lacks those whose distance is unknown."""
 
 
 class GetStats(TypedDict):
@@ -196,6 +206,7 @@ class GetStats(TypedDict):
     prompt_tokens_by_model: Added[dict[str, dict[str, int]]]
     saved_prefill_s: float
     recent: Added[RecentTokens]
+    evicted: Added[EvictedTokens]
 
 
 class TagStats(TypedDict):

@@ -58,11 +58,21 @@ class RoutingQuality(TypedDict):
     warnings: list[str]
 
 
+class Forecast(TypedDict):
+    """Twice the cache, which has `more_bytes` more memory, would have saved at least `saved_tokens` of the period."""
+
+    more_bytes: int
+    saved_tokens: int
+    summary: str
+
+
 class Savings(RecentTokens):
     """The cluster's recent prompt tokens. `period` names the time, and `summary` gives their shares in one line."""
 
     period: str
     summary: str
+    forecast: Added[Forecast | None]
+    """None while there is too little evidence."""
 
 
 class TopResponse(TypedDict):

@@ -105,6 +105,8 @@ function drawFigures({ nodes, nodes_total, moves, history, routing, savings }) {
     figures.push(["Routed blind", `${blind} %`, `${wrong} % mispredicted`]);
   }
   put($("savings"), savings.summary);
+  put($("forecast"), savings.forecast?.summary ?? "");
+  $("forecast").hidden = !savings.forecast;
   fit($("figures"), figures.length, "div").forEach((group, n) => {
     if (!group.children.length) group.append(...["dt", "dd", "small"].map((tag) => document.createElement(tag)));
     [...group.children].forEach((element, part) => put(element, figures[n][part]));

@@ -165,7 +165,7 @@ def test_prometheus_metrics_match_the_stats_counters(client: Client, agents: Loc
     elsewhere = {name for name in metrics.NAMES if name.startswith(("kvmesh_disk", "kvmesh_gossip"))}
     by_tenant = {"kvmesh_tenant_evicted_chunks_total", "kvmesh_tenant_used_bytes"}
     only_at_times = {"kvmesh_limits_reached_total", "kvmesh_gpu_registered_ratio"}
-    names = {re.sub(r"_seconds_(bucket|count|sum)$", "_seconds", sample[0]) for sample in samples}
+    names = {re.sub(r"_(bucket|count|sum)$", "", sample[0]) for sample in samples}
     assert names | only_at_times == set(metrics.NAMES) - elsewhere | by_tenant
 
 
@@ -174,7 +174,7 @@ def test_docs_list_all_metrics() -> None:
     assert re.findall(r"^\| `(kvmesh_(?!router|model_|tenant_|cache_node_)\w+)", manual, re.MULTILINE) == list(
         metrics.NAMES
     )
-    assert len(metrics.NAMES) <= 42
+    assert len(metrics.NAMES) <= 43
 
 
 def look(crowd: StubAgents, *, before: Callable[[], None] | None = None) -> Any:

@@ -19,6 +19,7 @@ from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.web import port, server
 from kvmesh.web.api import Api
 from kvmesh.web.guard import Guard, token
+from tests.mesh.queries.test_forecast import CHUNK, LONG_SPACE
 from tests.mesh.router.site import Site
 from tests.support import sessions
 from tests.support.agents import MIB, LocalAgents
@@ -181,10 +182,32 @@ def test_page_shows_savings_and_problems_within_1280_pixels(tmp_path, agents):
             await page.open(f"http://127.0.0.1:{agent.node.http_address.rpartition(':')[2]}/", width=1280)
             await page.until("document.querySelector('td.used') !== null")
             assert await page.run("savings.textContent") == mesh.top()["savings"]["summary"]
+            assert await page.run("forecast.hidden")
             assert "86 %5 % from kvmesh" in await page.run("figures.textContent")
             assert "engine 81 %memory 5 %" in await page.run("cached.textContent")
             assert f"engine {MARKUP} makes no progress" in await page.run("warnings.textContent")
             assert await page.run("members.offsetWidth <= members.parentElement.clientWidth")
+
+    asyncio.run(scene())
+
+
+@pytest.mark.long  # starts a browser
+@pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
+def test_page_says_what_more_cache_would_give(tmp_path, agents):
+    agent = agents.start("a", http_port=0, memory=8 * MIB)
+    mesh = agents.mesh("a")
+    chains = [LONG_SPACE.chain([number] * (200 * 256)) for number in range(12)]
+    for chain in chains * 2:
+        with mesh.get(LONG_SPACE, chain, is_reported=True) as hit:
+            found = hit.count
+        mesh.report_request(LONG_SPACE, [chain], prompt_tokens=200 * 256 + 1, loaded_tokens=found * 256)
+        mesh.put(LONG_SPACE, dict.fromkeys(chain, CHUNK))
+
+    async def scene():
+        async with browser(tmp_path / "browser") as page:
+            await page.open(f"http://127.0.0.1:{agent.node.http_address.rpartition(':')[2]}/", width=1280)
+            await page.until("document.querySelector('#forecast')?.offsetHeight > 0")
+            assert await page.run("forecast.textContent") == mesh.top()["savings"]["forecast"]["summary"]
 
     asyncio.run(scene())
 
