@@ -1,4 +1,4 @@
-"""``kvmesh replay``: simulates how a cluster would serve a trace of requests."""
+"""``kvmesh replay``: simulates how a cluster would serve a trace of requests, with and without kvmesh."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -18,6 +18,8 @@ from kvmesh.cli.output import human_bytes, print_json, print_note
 from kvmesh.cli.replay_tables import print_runs
 from kvmesh.replay.defaults import (
     DISK_GB_PER_S,
+    GPU_CACHE_GIB,
+    GPUS,
     LINK_GBIT,
     MODEL,
     OUTPUT_TOKEN_MS,
@@ -30,7 +32,7 @@ from kvmesh.transport.errors import SettingsError
 if TYPE_CHECKING:
     from kvmesh.cli.model_config import TokenSize
     from kvmesh.cli.workload import Workload
-    from kvmesh.replay.model import Machine, TracedRequest
+    from kvmesh.replay.model import Gpus, TracedRequest
 
 
 def replay(
@@ -52,6 +54,15 @@ def replay(
         ),
     ] = None,
     capacity_chunks: Annotated[int, typer.Option(min=1, metavar="C", help="Memory cache per node, in chunks.")] = 8_000,
+    gpus: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="GPUs per node.")] = GPUS,
+    gpu_cache: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SIZE",
+            help="The KV cache of a node's GPUs together. vLLM logs that of one as 'Available KV cache memory'.",
+            show_default=f"{GPU_CACHE_GIB}GiB per GPU",
+        ),
+    ] = None,
     policy: Annotated[
         str,
         typer.Option(
@@ -146,8 +157,9 @@ def replay(
     seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 1,
     as_json: AsJson = False,
 ) -> int:
-    """Simulate a cluster on a request trace, for capacity planning.
+    """Estimate from a request trace what kvmesh would save.
 
+    It compares kvmesh with sticky sessions, both with the GPUs' caches alone and with local offloading.
     It runs kvmesh's own cache, index and routing code. Engines and network are modeled by their throughput.
     The defaults are a 70B model on two H100s per node, with 100 Gbit/s links.
     """
@@ -155,6 +167,7 @@ def replay(
     from kvmesh.keys.quotas import parse_quotas
     from kvmesh.replay.baselines import POLICIES
     from kvmesh.replay.model import Machine
+    from kvmesh.replay.study import Study
 
     if policy not in POLICIES:
         raise SettingsError(f"--policy {policy!r}: use one of {', '.join(POLICIES)}")
@@ -184,8 +197,7 @@ def replay(
     if cache_memory:
         cache_chunks = _chunks(cache_memory, "--cache-memory", chunk_bytes)
 
-    new_machine = partial(
-        Machine,
+    machine = Machine(
         prefill_tokens_per_s=prefill,
         output_token_s=output_token_ms / 1000,
         link_bytes_per_s=link * GBIT_BYTES,
@@ -198,18 +210,23 @@ def replay(
         prefill_slowdown=1 / prefill_halves_at if prefill_halves_at else 0.0,
     )
 
-    simulate = partial(_simulate, workload.requests, policy=policy, load=load, keep=keep, seed=seed)
+    node_gpus = _gpus(gpus, gpu_cache, token.size_bytes, workload)
+    sizes = list(product(memories.values(), disks.values()))
     size_fields = {"kv_bytes_per_token": token.size_bytes, "kv_bytes_guessed": bool(token.doubt)}
-    runs = []
-    with _progress_bar(len(memories) * len(disks) * len(workload.requests)) as advance:
-        for memory_chunks, disk_chunks in product(memories.values(), disks.values()):
-            machine = new_machine(disk_chunks=disk_chunks, cache_chunks=cache_chunks or memory_chunks)
-            runs.append(simulate(machine, nodes, memory_chunks, on_request=advance) | size_fields)
+
+    with _progress_bar(Study.simulations(len(sizes)) * len(workload.requests)) as advance:
+        study = Study(
+            workload.requests, nodes, machine, node_gpus, policy=policy, load=load, seed=seed, on_request=advance
+        )
+        runs = [
+            study.run(memory_chunks, disk_chunks, cache_chunks or memory_chunks, keep) | size_fields
+            for memory_chunks, disk_chunks in sizes
+        ]
 
     if as_json:
         print_json(runs[0] if len(runs) == 1 else {"runs": runs})
     else:
-        print_runs(runs, product(memories, disks))
+        print_runs(runs, list(product(memories, disks)), is_gpu_cache_default=gpu_cache is None)
     return 0
 
 
@@ -224,49 +241,19 @@ def _progress_bar(requests: int) -> Iterator[Callable[[], None]]:
         yield partial(bar.advance, bar.add_task("simulating", total=requests))
 
 
-def _simulate(
-    requests: Sequence[TracedRequest],
-    machine: Machine,
-    nodes: int,
-    capacity_chunks: int,
-    *,
-    policy: str,
-    load: float | None,
-    keep: float,
-    seed: int,
-    on_request: Callable[[], None],
-) -> dict[str, Any]:
-    """Run the simulation, and return the JSON document of its results."""
-    from random import Random
+def _gpus(count: int, cache: str | None, token_bytes: int, workload: Workload) -> Gpus:
+    from kvmesh.replay.model import Gpus
 
-    from kvmesh.replay.baselines import POLICIES
-    from kvmesh.replay.hints import hints
-    from kvmesh.replay.replay import Replay, unbounded
+    size = cache or f"{count * GPU_CACHE_GIB}GiB"
+    gpus = Gpus(count, parse_size(size, flag="--gpu-cache") // token_bytes)
 
-    best_hit_rate, work = unbounded(requests, machine.chunk_tokens, machine.prefill_slowdown)
-    span_s = (requests[-1].timestamp - requests[0].timestamp) / 1000
-    speed = 1.0
-    if load is not None and span_s:
-        speed = span_s * load * nodes * machine.prefill_tokens_per_s / work
-
-    random = Random(seed)  # noqa: S311 - it breaks ties, and draws hints
-    keeps = hints(requests, machine.chunk_tokens, keep, random) if keep else ()
-    run = Replay(nodes, capacity_chunks, machine, POLICIES[policy], random)
-    run.run(requests, speed, keeps=keeps, on_request=on_request)
-
-    return {
-        "policy": policy,
-        "nodes": nodes,
-        "capacity_bytes": capacity_chunks * machine.chunk_bytes,
-        "disk_bytes": machine.disk_chunks * machine.chunk_bytes,
-        "cache_nodes": machine.cache_nodes,
-        "cache_node_bytes": machine.cache_chunks * machine.chunk_bytes if machine.cache_nodes else 0,
-        "trace": {"duration_s": span_s, "chunk_tokens": machine.chunk_tokens},
-        "speed": speed,
-        "keep_hints": len(keeps),
-        **run.document(),
-        "unbounded_hit_rate": best_hit_rate,
-    }
+    too_long = sum(request.input_length > gpus.cache_tokens for request in workload.requests)
+    if too_long:
+        print_note(
+            f"--gpu-cache {size} holds {gpus.cache_tokens:,} tokens; longer prompts, which an engine would refuse, "
+            f"run alone on their node: {too_long:,}"
+        )
+    return gpus
 
 
 def _check_positive(flags: dict[str, float | None]) -> None:

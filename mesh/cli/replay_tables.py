@@ -1,8 +1,8 @@
-"""Prints the results of ``kvmesh replay``: all of one simulation, or a comparison of several cache sizes."""
+"""Prints the results of ``kvmesh replay``: what the agents serve, the comparison, and last its conclusion."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from kvmesh.cli.output import (
     NOTHING,
@@ -15,41 +15,84 @@ from kvmesh.cli.output import (
     human_duration,
     print_line,
     print_table,
+    print_wrapped,
     printable,
 )
+from kvmesh.replay.conclusion import GPU_CACHES, KVMESH, OFFLOADING
 
 TENANTS_SHOWN_MAX = 10
+SET_UPS = {GPU_CACHES: "GPU caches alone", OFFLOADING: "local offloading", KVMESH: "kvmesh"}
 COMPARED = (
+    Column("memory", lambda row: row["memory"], number=True),
+    Column("disk", lambda row: row["disk"], number=True),
+    Column("set-up", lambda row: SET_UPS[row["name"]]),
+    Column("hit rate", lambda row: f"{row['hit_rate']:.1%}", number=True),
+    Column("prefill", lambda row: _gpu_hours(row["prefill_gpu_hours"]), number=True),
+    Column("mean TTFT", lambda row: human_duration(row["ttft_s"]["mean"]), number=True),
+    Column("p50", lambda row: human_duration(row["ttft_s"]["p50"]), number=True, wide=True),
+    Column("p90", lambda row: human_duration(row["ttft_s"]["p90"]), number=True, spare=True),
+)
+SIZED = (
     Column("memory", lambda run: run["memory"], number=True),
     Column("disk", lambda run: run["disk"] if run["disk_bytes"] else NOTHING, number=True),
     Column("hit rate", lambda run: f"{run['hit_rate']:.1%}", number=True),
-    Column("TTFT p50", lambda run: human_duration(run["ttft_s"]["p50"]), number=True),
-    Column("TTFT p90", lambda run: human_duration(run["ttft_s"]["p90"]), number=True),
     Column("prefill load", lambda run: f"{run['load']['mean']:.0%}", number=True),
     Column(
         "disk writes",
         lambda run: human_bytes(run["disk_bytes_written"]) if run["disk_bytes"] else NOTHING,
         number=True,
-        spare=True,
     ),
-    Column("transferred", lambda run: human_bytes(run["bytes_moved"]), number=True, wide=True),
+    Column("transferred", lambda run: human_bytes(run["bytes_moved"]), number=True),
 )
 
 
-def print_runs(runs: Sequence[Document], sizes: Iterable[tuple[str, str]]) -> None:
-    """Print one table for the simulations of one trace. `sizes`: the memory and disk of each, as they were given."""
-    first = runs[0]
-    if len(runs) == 1:
-        print_table((Column("metric"), Column("value", number=True)), _rows(first))
-        return
+def print_runs(runs: Sequence[Document], sizes: Sequence[tuple[str, str]], *, is_gpu_cache_default: bool) -> None:
+    """Print the simulations of one trace. `sizes`: the memory and disk of each, as they were given."""
+    runs = [{**run, "memory": memory, "disk": disk} for run, (memory, disk) in zip(runs, sizes, strict=True)]
+    _print_cluster(runs[0], is_gpu_cache_default)
 
-    traffic = f"{counted(first['requests'], 'request')} in {human_age(first['trace']['duration_s'])}"
-    print_line(f"{traffic} on {counted(first['nodes'], 'node')}; KV cache per token: {_token_size(first)}\n")
-    rows = [{**run, "memory": memory, "disk": disk} for run, (memory, disk) in zip(runs, sizes, strict=True)]
-    print_table(COMPARED, rows)
-    print_line(
-        f"\nMemory and disk are per node. The ideal hit rate (unbounded cache) is {first['unbounded_hit_rate']:.1%}."
-    )
+    print_line("\nkvmesh's agents alone, as if the GPUs cached nothing:")
+    if len(runs) == 1:
+        print_table((Column("metric"), Column("value", number=True)), _rows(runs[0]))
+    else:
+        print_table(SIZED, runs)
+        print_wrapped(f"The ideal hit rate (unbounded cache) is {runs[0]['unbounded_hit_rate']:.1%}.")
+
+    print_line("\nWith the GPUs' caches, beside sticky sessions without kvmesh:")
+    print_table(COMPARED, _compared_rows(runs))
+    print_wrapped("Sizes are per node. TTFTs only rank the rows: they are no prediction.")
+
+    print_line("")
+    for run in runs:
+        print_wrapped(f"{_sizes_text(run) if len(runs) > 1 else ''}{run['comparison']['conclusion']}")
+
+
+def _print_cluster(run: Document, is_gpu_cache_default: bool) -> None:
+    traffic = f"{counted(run['requests'], 'request')} in {human_age(run['trace']['duration_s'])}"
+    print_wrapped(f"{traffic} on {counted(run['nodes'], 'node')}; KV cache per token: {_token_size(run)}")
+
+    comparison = run["comparison"]
+    gpus = f"{counted(comparison['gpus'], 'GPU')} with {human_bytes(comparison['gpu_cache_bytes'])} of KV cache"
+    print_wrapped(f"Each node has {gpus}{' (the default: set --gpu-cache)' if is_gpu_cache_default else ''}")
+
+
+def _compared_rows(runs: Sequence[Document]) -> list[Document]:
+    """The row of the GPUs' caches once, since it has no size, and then the other two for each size."""
+    gpu_caches, *_ = runs[0]["comparison"]["rows"]
+    rows: list[Document] = [{**gpu_caches, "memory": NOTHING, "disk": NOTHING}]
+
+    for run in runs:
+        sizes = {"memory": run["memory"], "disk": run["disk"] if run["disk_bytes"] else NOTHING}
+        rows += [{**row, **sizes} for row in run["comparison"]["rows"][1:]]
+    return rows
+
+
+def _sizes_text(run: Document) -> str:
+    return f"{run['memory']}, disk {run['disk']}: " if run["disk_bytes"] else f"{run['memory']}: "
+
+
+def _gpu_hours(hours: float) -> str:
+    return f"{hours:,.{1 if hours >= 10 else 2 if hours >= 0.1 else 4}f} GPU h"
 
 
 def _token_size(document: Document) -> str:
@@ -59,10 +102,7 @@ def _token_size(document: Document) -> str:
 
 def _rows(document: Document) -> list[list[str]]:
     rows = [
-        ["requests", human_count(document["requests"])],
-        ["trace duration", human_age(document["trace"]["duration_s"])],
         ["tokens per id", human_count(document["trace"]["chunk_tokens"])],
-        ["KV cache per token", _token_size(document)],
         ["memory per node", human_bytes(document["capacity_bytes"])],
     ]
     if document["cache_nodes"]:
@@ -85,7 +125,6 @@ def _rows(document: Document) -> list[list[str]]:
 
     return [
         *rows,
-        *([f"TTFT, {name}", human_duration(document["ttft_s"][name])] for name in ("mean", "p50", "p90", "p99")),
         ["prefill utilization, mean", f"{document['load']['mean']:.0%}"],
         ["prefill utilization, busiest node", f"{document['load']['busiest']:.0%}"],
     ]

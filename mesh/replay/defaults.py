@@ -6,6 +6,10 @@ OUTPUT_TOKEN_MS = 38.75
 """The default prefill rate and time per output token are those of Llama 3.3 70B, FP8, on two H100s: a prefill of 5,000
 tokens in 0.407 s, and the inter-token latency with 25 concurrent requests.
 Source: NVIDIA NIM for LLMs, "Performance" (docs.nvidia.com/nim/benchmarking/llm/1.0.0/performance)."""
+GPUS = 2
+GPU_CACHE_GIB = 50
+"""The KV cache of one GPU of 80 GB: the estimates in docs/vllm.md are 54 and 55 GiB. A smaller cache would favour
+kvmesh and offloading."""
 LINK_GBIT = 100.0
 """The default link bandwidth: one port of a typical NIC in an H100 server."""
 DISK_GB_PER_S = 7.0

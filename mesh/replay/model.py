@@ -8,11 +8,26 @@ import msgspec
 
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.fetch.price import PrefillCost
+from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.quotas import Quotas
 from kvmesh.routing.account import SentRequest
+from kvmesh.routing.parameters import DEFAULT
+from kvmesh.routing.prompt import ChunkedPrompt
+from kvmesh.transport.limits import KEY_BYTES
 
 SPACE_ID: Final = bytes(NAMESPACE_ID_BYTES)
 """The namespace of chunks without a tenant."""
+BLOCK_TOKENS: Final = 16
+"""vLLM's block size on a GPU. A tail has only whole blocks."""
+STEP_TOKENS: Final = 8192
+"""vLLM's ``--max-num-batched-tokens`` on an H100."""
+SLICE_TOKENS: Final = 2048
+"""The ``--long-prefill-token-threshold`` that docs/vllm.md recommends."""
+
+
+def key_of(trace_id: int) -> bytes:
+    """A key whose first bytes look random, as those of a hash do. The factor is odd, so keys are unique."""
+    return (trace_id * 0x9E3779B97F4A7C15 % (1 << 8 * KEY_BYTES)).to_bytes(KEY_BYTES, "little")
 
 
 class TracedRequest(msgspec.Struct):
@@ -50,6 +65,19 @@ class RecordedRequest(TracedRequest):
         return self.hash_ids + self.response_ids
 
 
+class Gpus(msgspec.Struct, frozen=True):
+    """The GPUs of one node, which one engine uses together."""
+
+    count: int
+    cache_tokens: int
+    """The capacity of their KV cache."""
+
+    @property
+    def bus_bytes_per_s(self) -> float:
+        """The bandwidth from the node's memory. Each GPU copies its own shard."""
+        return self.count * DEFAULT.bus_bytes_per_s
+
+
 class Machine(msgspec.Struct, frozen=True):
     """The speed of each node, and the size of a chunk."""
 
@@ -69,6 +97,8 @@ class Machine(msgspec.Struct, frozen=True):
     quotas: Quotas | None = None
     """The tenants' memory quotas. Simulated disks have none."""
     prefill_slowdown: float = 0.0
+    gpus: Gpus | None = None
+    """None: the engines have no cache of their own."""
 
     @property
     def prefill(self) -> PrefillCost:
@@ -85,9 +115,30 @@ class Job(msgspec.Struct, eq=False):
     sent: SentRequest
     space_id: bytes = SPACE_ID
     """The simulated namespace id: the tag of the request's tenant, padded with zero bytes."""
+    node: str = ""
     have: int = 0
     """The length in chunks of the prompt's prefix that the chosen node holds."""
     keeps: bool = False
     """Whether the request's client sends a retention hint."""
     has_leased: bool = False
     """Whether the job has reached the front of its node's queue and leased the chunks cached there."""
+
+    @classmethod
+    def of(cls, request: TracedRequest, now: float, machine: Machine, *, keeps: bool = False) -> Job:
+        """The job of a request that arrives."""
+        keys = [key_of(id_) for id_ in request.hash_ids]
+        prompt = ChunkedPrompt(keys, request.input_length, machine.chunk_tokens, machine.chunk_bytes)
+
+        job = cls(request, now, keys, SentRequest(prompt, 0.0, is_stream=True), keeps=keeps)
+        if request.tenant:
+            job.space_id = tag_of(request.tenant).encode().ljust(NAMESPACE_ID_BYTES, b"\0")
+        return job
+
+    @property
+    def cached_tokens(self) -> int:
+        """The tokens of `have`. The last token of a prompt is always computed."""
+        return min(self.have * self.sent.prompt.chunk_tokens, self.request.input_length - 1)
+
+    def response_keys(self) -> list[bytes]:
+        """The keys of the chunks that the response completes."""
+        return [key_of(id_) for id_ in self.request.stored_ids()[len(self.request.hash_ids) :]]

@@ -1,18 +1,19 @@
-"""A simulated node: a real store and index table, with a simulated disk, link and engine. `Replay` drives it."""
+"""A simulated node: a real store and index table, with a simulated disk and link. `SimulatedMesh` drives it."""
 
 from __future__ import annotations
 
 import sys
-from collections import deque
 from collections.abc import Callable
 from typing import Final
+
+from msgspec.structs import replace
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.replay.disk import SimulatedDisk
 from kvmesh.replay.link import SimulatedLink
-from kvmesh.replay.model import SPACE_ID, Job, Machine
+from kvmesh.replay.model import BLOCK_TOKENS, SLICE_TOKENS, SPACE_ID, STEP_TOKENS, Machine
 from kvmesh.replay.spill import SimulatedSpiller
 from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.history import EngineId
@@ -28,7 +29,7 @@ _DISK: Final = TIER_BITS["disk"]
 
 
 class Node:
-    """One node: its store, its table in the cluster index, and its engine."""
+    """One node: its store, its table in the cluster index, and a router's view of its engine."""
 
     def __init__(
         self,
@@ -78,19 +79,31 @@ class Node:
         self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=order, copy=lambda *_: None)
 
         self.table = table
-        self.waiting: deque[Job] = deque()
-        self.is_computing = False
         self.link = link
-        self.busy_s = 0.0
-        self.account = EngineAccount(has_cache=False)
+        self.account = EngineAccount(has_cache=machine.gpus is not None)
         """A router's view of this node's engine: the requests that are open on it."""
         self.engine = EngineId(name, "", 0)
         self.pressure = MemoryPressure()
-
-        report = EngineReport(slots=sys.maxsize, prefill_slowdown=machine.prefill_slowdown)
-        self.load = NodeLoad(prefill_tokens_per_s=machine.prefill_tokens_per_s, report=report)
+        self.load = NodeLoad(prefill_tokens_per_s=machine.prefill_tokens_per_s, report=_report(machine))
 
     @property
     def requests(self) -> int:
         """The number of requests whose last token is not yet generated."""
         return len(self.account.open)
+
+
+def _report(machine: Machine) -> EngineReport:
+    """What an idle engine reports to routers."""
+    report = EngineReport(slots=sys.maxsize, prefill_slowdown=machine.prefill_slowdown)
+    if machine.gpus is None:
+        return report
+
+    blocks = machine.gpus.cache_tokens // BLOCK_TOKENS
+    return replace(
+        report,
+        blocks=blocks,
+        free_blocks=blocks,
+        block_tokens=BLOCK_TOKENS,
+        step_tokens=STEP_TOKENS,
+        prefill_slice_tokens=SLICE_TOKENS,
+    )

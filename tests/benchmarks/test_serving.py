@@ -22,7 +22,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer as StubServer
 
-from benchmarks.serving import prediction, report, systems, testbed
+from benchmarks.serving import accuracy, prediction, report, systems, testbed
 from benchmarks.serving.__main__ import main
 from benchmarks.serving.agents import AgentReplay
 from benchmarks.serving.balancer import Balancer
@@ -102,6 +102,25 @@ def test_trace_replay_preserves_token_counts_and_shared_prefixes(tmp_path: Path,
     assert second["prompt"].startswith(first["prompt"])
 
 
+def test_accuracy_compares_the_simulated_window_with_the_real_runs(tmp_path):
+    turns = [(500, 20), (610, 22), (620, 24)]
+    rows = [
+        {"timestamp": 1000 * at_s, "input_length": 1024 * ids, "output_length": 100, "hash_ids": [*range(ids)]}
+        for at_s, ids in turns
+    ]
+    (tmp_path / "trace").write_text("\n".join(map(json.dumps, rows)))
+
+    def checked(cached_percent):
+        real = {"workload": "agents", "seed": 1, "cached_percent": cached_percent, "ttft_mean_ms": 500}
+        runs = [real | {"system": system} for system in (accuracy.KVMESH, accuracy.OFFLOADING)]
+        [row] = accuracy.check(tmp_path / "trace", runs)
+        return row
+
+    assert checked(91)["predicted"]["kvmesh_hit_rate"] == pytest.approx((20 + 22) / (22 + 24))
+    assert checked(91)["met"]
+    assert not checked(88)["met"]
+
+
 def test_session_pauses_after_each_response_for_what_the_trace_leaves(monkeypatch):
     events = []
 
@@ -112,7 +131,7 @@ def test_session_pauses_after_each_response_for_what_the_trace_leaves(monkeypatc
         events.append("turn")
 
     replay = AgentReplay.__new__(AgentReplay)
-    replay._start_ms = 0
+    replay.start_ms = 0
     replay.sessions = [
         [TracedRequest(timestamp=1000 * at_s, input_length=1, output_length=100, hash_ids=[]) for at_s in (5, 15, 16)]
     ]

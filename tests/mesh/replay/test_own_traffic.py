@@ -168,8 +168,10 @@ def test_comparison_has_the_result_of_each_single_run(cli, replay, save):
     ]
     assert [run | {"notes": ""} for run in replay(*flags)["runs"]] == singles
 
-    rows = [row.split()[:3] for row in cli("replay", *flags, env={"COLUMNS": "80"}).out.splitlines() if "GiB" in row]
+    _, sized, compared, conclusions = cli("replay", *flags, env={"COLUMNS": "80"}).out.split("\n\n")
+    rows = [row.split()[:3] for row in sized.splitlines() if "GiB" in row]
     assert rows == [["1MiB", "1GiB", "50.0%"], ["4MiB", "1GiB", "75.0%"]]
+    assert (compared.count("local offloading"), conclusions.count("gains nothing")) == (4, 4)
 
 
 def test_progress_bar_is_shown_on_a_terminal(cli, save):

@@ -208,7 +208,7 @@ def test_replay_command_reports_hit_rate_and_ttft(cli: Cli, tmp_path: Path) -> N
     assert set(found["ttft_s"]) == {"mean", "p50", "p90", "p99"}
     assert found["hit_rate"] <= found["unbounded_hit_rate"]
     ran = cli("replay", trace, env={"COLUMNS": "80"})
-    assert "TTFT, p90" in ran.out
+    assert "mean TTFT" in ran.out
 
 
 @pytest.mark.parametrize(
@@ -285,7 +285,7 @@ def test_prefill_halves_at_flag_slows_the_simulated_prefill_of_long_prompts(cli:
 def test_simulated_node_reports_memory_pressure_when_it_recomputes_evicted_chunks(room, is_short):
     run = Replay(1, room, MACHINE, POLICIES["kvmesh"], Random(1))
     run.run(requests(*((at_s, [*range(at_s % 4 * 10, at_s % 4 * 10 + 8)]) for at_s in range(20))))
-    assert (run.nodes["n1"].load.evicted_share > 0.5) == is_short
+    assert (run.mesh.nodes["n1"].load.evicted_share > 0.5) == is_short
 
 
 @pytest.mark.parametrize(("output_tokens", "hit_chunks"), [(10, 2), (50, 1)], ids=["no whole block", "a tail"])
