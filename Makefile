@@ -37,7 +37,7 @@ SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/e
 ##@ Try it
 .PHONY: demo demo-conda hosts
 
-demo: $(MADE)/demo $(MADE)/package ## two engines share a real model's KV cache
+demo: $(MADE)/demo $(MADE)/package ## two engines share a real model's KV cache; ARGS=--stay: explore it
 	@echo "==> demo: a controller, three agents and two engines on loopback" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/kvmesh demo $(ARGS)
 

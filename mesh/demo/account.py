@@ -78,6 +78,11 @@ class Narrator:
         with Live(console=self.console, transient=True, refresh_per_second=10) as live:
             yield UnderWay(self.console, what, live)
 
+    def command(self, purpose: str, command: str) -> None:
+        """Print a shell command under a comment. It is never wrapped, so that it can be pasted."""
+        self.console.print(Text(f"# {purpose}", "dim"), soft_wrap=True)
+        self.console.print(Text(command), soft_wrap=True)
+
     def question(self, text: str) -> None:
         """Print a question."""
         self.console.print(_hanging("Q", Text(text, "italic")))

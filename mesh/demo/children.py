@@ -93,6 +93,16 @@ class Child:
             raise DemoError(f"{self.name} did not respond within {timeout_s:g} s{self._log_end()}")
         return document
 
+    @property
+    def has_exited(self) -> bool:
+        """Whether the process has ended."""
+        return self._process.poll() is not None
+
+    def check(self) -> None:
+        """Raises `DemoError` if the process has ended."""
+        if self.has_exited:
+            raise self._ended()
+
     def kill(self) -> None:
         """Kill the process with SIGKILL."""
         self._process.kill()

@@ -10,8 +10,10 @@ It reads commands as JSON lines from stdin and writes events as JSON lines to st
         → {"event": "answer", "text", "tokens", "prompt_tokens", "ttft_s", …}
     {"do": "prefetch", "socket", "document", "question"}
         → {"event": "prefetch", "chunks"}     another node's agent was asked to fetch the prompt's chunks
+    {"do": "serve"}
+        → {"event": "serving", "url"}         from then on it takes requests over HTTP instead (`chat_server`)
 
-It has one thread. Only events go to the real stdout. What libraries print goes to stderr.
+Until then it has one thread. Only events go to the real stdout. What libraries print goes to stderr.
 """
 
 from __future__ import annotations
@@ -20,7 +22,10 @@ import json
 import os
 import sys
 from collections.abc import Callable
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
+
+if TYPE_CHECKING:
+    from kvmesh.engines.generation import Generation
 
 STEPS = ("importing torch and transformers", "loading the model", "measuring")
 
@@ -44,6 +49,8 @@ class DemoEngine:
         self, folder: str, name: str, socket: str, chunk_tokens: int, events: Events, deadline_s: float | None = None
     ) -> None:
         self._events = events
+        self._name = name
+        self._socket = socket
         self._loading(0)
         import torch
         from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -58,7 +65,7 @@ class DemoEngine:
         model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
 
         self._loading(2)
-        self._model = MeshModel(model.eval(), socket, name=name, chunk_tokens=chunk_tokens, deadline_s=deadline_s)
+        self.model = MeshModel(model.eval(), socket, name=name, chunk_tokens=chunk_tokens, deadline_s=deadline_s)
         self._prefilling = False
         self._follow_layers(model)
 
@@ -67,8 +74,8 @@ class DemoEngine:
         tokens = self._tokens(document, question)
         prompt_tokens = tokens.shape[1]
         self._prefilling = True
-        result = self._model.generate(
-            tokens, use_mesh=mesh, max_new_tokens=new_tokens, do_sample=False, streamer=_Streamer(self)
+        result = self.model.generate(
+            tokens, use_mesh=mesh, max_new_tokens=new_tokens, do_sample=False, streamer=_Streamer(self._on_tokens)
         )
 
         answer = result.sequences[0, prompt_tokens:].tolist()
@@ -91,13 +98,40 @@ class DemoEngine:
         """Ask the agent at `socket` to fetch this prompt's chunks from other nodes."""
         import kvmesh
 
-        space = self._model.space
+        space = self.model.space
         chain = space.chain(self._tokens(document, question)[0])
         with kvmesh.connect(socket) as mesh:
             self._events.emit("prefetch", chunks=mesh.prefetch(space, chain))
 
-    def on_tokens(self, tokens: list[int]) -> None:
-        """Emit the answer so far, `tokens`, after each new token."""
+    def serve(self) -> None:
+        """Begin to take requests over HTTP."""
+        from kvmesh.demo.chat_server import ChatServer
+
+        self._events.emit("serving", url=ChatServer(self, self._name, self._socket).start())
+
+    def tokenize(self, prompt: str | list[dict[str, str]]) -> list[int]:
+        """The tokens of a text, or of the messages of a chat."""
+        if not isinstance(prompt, str):
+            if self._tokenizer.chat_template:
+                prompt = str(self._tokenizer.apply_chat_template(prompt, tokenize=False, add_generation_prompt=True))
+            else:
+                prompt = "\n".join(message["content"] for message in prompt)
+        return list(self._tokenizer(prompt, add_special_tokens=False).input_ids)
+
+    def generate(self, tokens: list[int], new_tokens: int, on_tokens: Callable[[list[int]], None]) -> Generation:
+        """Decode greedily, with the mesh. `on_tokens` gets the response so far after each token."""
+        import torch
+
+        streamer = _Streamer(on_tokens)
+        return self.model.generate(
+            torch.tensor([tokens]), max_new_tokens=new_tokens, do_sample=False, streamer=streamer
+        )
+
+    def decode(self, tokens: Any) -> str:
+        """The text of a response."""
+        return str(self._tokenizer.decode(tokens, skip_special_tokens=True))
+
+    def _on_tokens(self, tokens: list[int]) -> None:
         self._prefilling = False
         self._events.emit("text", text=self._text(tokens))
 
@@ -105,14 +139,12 @@ class DemoEngine:
         self._events.emit("loading", done=step, of=len(STEPS), what=STEPS[step])
 
     def _tokens(self, document: str, question: str) -> Any:
-        prompt = f"{document}\n{question}"
-        if self._tokenizer.chat_template:
-            message = [{"role": "user", "content": prompt}]
-            prompt = self._tokenizer.apply_chat_template(message, tokenize=False, add_generation_prompt=True)
-        return self._tokenizer(prompt, return_tensors="pt", add_special_tokens=False).input_ids
+        import torch
+
+        return torch.tensor([self.tokenize([{"role": "user", "content": f"{document}\n{question}"}])])
 
     def _text(self, tokens: list[int]) -> str:
-        return " ".join(str(self._tokenizer.decode(tokens, skip_special_tokens=True)).split())
+        return " ".join(self.decode(tokens).split())
 
     def _follow_layers(self, model: Any) -> None:
         """Send an event for each layer of a prefill, which is the only long step of an answer."""
@@ -127,10 +159,10 @@ class DemoEngine:
 
 
 class _Streamer:
-    """A streamer for transformers' ``generate``, which forwards the answer so far to the `DemoEngine`."""
+    """A streamer for transformers' ``generate``, which calls `on_tokens` with the answer so far."""
 
-    def __init__(self, engine: DemoEngine) -> None:
-        self._engine = engine
+    def __init__(self, on_tokens: Callable[[list[int]], None]) -> None:
+        self._on_tokens = on_tokens
         self._answer: list[int] | None = None
 
     def put(self, tokens: Any) -> None:
@@ -139,7 +171,7 @@ class _Streamer:
             self._answer = []
         else:
             self._answer += tokens.tolist()
-            self._engine.on_tokens(self._answer)
+            self._on_tokens(self._answer)
 
     def end(self) -> None:
         """Do nothing: the whole answer is a separate event."""
@@ -153,7 +185,7 @@ def main() -> None:
     folder, name, socket, chunk_tokens, *deadline_s = sys.argv[1:]
     engine = DemoEngine(folder, name, socket, int(chunk_tokens), events, *map(float, deadline_s))
 
-    commands: dict[str, Callable[..., None]] = {"ask": engine.ask, "prefetch": engine.prefetch}
+    commands: dict[str, Callable[..., None]] = {"ask": engine.ask, "prefetch": engine.prefetch, "serve": engine.serve}
     events.emit("ready")
     for line in sys.stdin:
         command = json.loads(line)

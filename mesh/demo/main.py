@@ -5,6 +5,7 @@ It must run in the main thread, because the children exit with the thread that s
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 import sys
@@ -17,6 +18,7 @@ from kvmesh.client.controller_client import open_cluster_client
 from kvmesh.demo.account import Narrator, seconds
 from kvmesh.demo.children import Children, handle_signals
 from kvmesh.demo.cluster import Cluster
+from kvmesh.demo.live import keep_running, open_cluster
 from kvmesh.demo.model import NAME, check_packages, download_model, given_model, kept_model
 from kvmesh.demo.story import Story
 
@@ -32,7 +34,7 @@ class Stopped(BaseException):
         self.exit_code = 128 + number
 
 
-def run(*, json: bool, model: str | None) -> int:
+def run(*, json: bool, model: str | None, stay: bool) -> int:
     """See `kvmesh.demo.run`."""
     check_packages()
     given = given_model(model) if model is not None else None
@@ -40,15 +42,23 @@ def run(*, json: bool, model: str | None) -> int:
 
     try:
         with handle_signals((signal.SIGTERM, signal.SIGHUP), _stop), Children() as children:
-            figures = _show(children, account, given)
+            cluster = _start(children, account, given, has_web_ui=stay)
+            figures = _show(cluster, account)
+            if stay:
+                _stay(cluster, account, children.folder, figures if json else None)
     except KeyboardInterrupt:
         account.sentence("interrupted; all processes have exited", "yellow")
         return 128 + signal.SIGINT
     except Stopped as stopped:
         return stopped.exit_code
 
-    if json:
+    if stay:
+        account.sentence("all processes have exited")
+    elif json:
         _print_json(figures)
+    else:
+        account.sentence("Next, explore a live cluster and its web UI: kvmesh demo --stay")
+        account.sentence("In a clone: make demo ARGS=--stay")
     return 0 if has_succeeded(figures) else 1
 
 
@@ -58,7 +68,7 @@ def has_succeeded(figures: dict[str, Any]) -> bool:
     return is_reused and figures["survived_kill"] and not figures["mesh_errors"]
 
 
-def _show(children: Children, account: Narrator, given: Path | None) -> dict[str, Any]:
+def _start(children: Children, account: Narrator, given: Path | None, *, has_web_ui: bool) -> Cluster:
     account.sentence("kvmesh demo: two nodes share the KV cache of a language model", "bold")
     folder = given or kept_model()
     if folder is None:
@@ -66,23 +76,35 @@ def _show(children: Children, account: Narrator, given: Path | None) -> dict[str
         folder = download_model()
 
     name = NAME if given is None else folder.name
-    cluster = Cluster(children)
+    cluster = Cluster(children, folder, name)
     with account.under_way("starting the processes") as under_way:
-        cluster.start(folder, name, under_way)
+        cluster.start(under_way, has_web_ui=has_web_ui)
     account.sentence(
         f"{name} runs on nodes A and B; agents on A, B and C; one controller. All are processes on this machine."
     )
     if given is None:
         account.sentence("A model this small is often wrong. What matters is that both nodes give the same output.")
+    return cluster
 
+
+def _show(cluster: Cluster, account: Narrator) -> dict[str, Any]:
     with open_cluster_client(controller=cluster.controller_address, key_file=cluster.key_file) as client:
-        story = Story(cluster, client, account, name)
+        story = Story(cluster, client, account, cluster.model_name)
         story.run()
 
     figures = {field: story.figures[field] for field in FIELDS} | story.figures
     speedup = figures["ttft_cold_s"] / figures["ttft_mesh_s"]
     account.chapter(f"Done in {seconds(figures['total_s'])}: with kvmesh, node B's TTFT was {speedup:.1f} times faster")
     return figures
+
+
+def _stay(cluster: Cluster, account: Narrator, folder: Path, figures: dict[str, Any] | None) -> None:
+    """Run the live cluster until Ctrl-C or SIGTERM, which are its normal end. `figures` are printed as JSON."""
+    invitation = open_cluster(cluster, account, folder)
+    with contextlib.suppress(KeyboardInterrupt, Stopped):
+        if figures is not None:
+            _print_json(figures | {"live": invitation})
+        keep_running(cluster, account)
 
 
 def _console(as_json: bool) -> Console:

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 import tempfile
+import urllib.request
 from collections.abc import Iterator
+from itertools import takewhile
 from pathlib import Path
 
 import psutil
@@ -63,12 +66,13 @@ def command(tiny: Path, *flags: str) -> list[str]:
     return [sys.executable, "-m", "kvmesh.cli", "demo", "--model", str(tiny), *flags]
 
 
+def listen() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # a shell's background jobs inherit an ignored SIGINT
+
+
 @pytest.mark.usefixtures("nothing_left")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_stops_demo_and_all_children(tiny: Path, number: signal.Signals) -> None:
-    def listen() -> None:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # a shell's background jobs inherit an ignored SIGINT
-
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(command(tiny), **pipes, preexec_fn=listen) as demo:
         family = wait_until(lambda: _family(demo.pid, at_least=6), 30.0, "the demo's processes run")
@@ -79,6 +83,50 @@ def test_signal_stops_demo_and_all_children(tiny: Path, number: signal.Signals) 
     assert demo.returncode == 128 + number, errors
     assert "Traceback" not in out + errors
     assert not any(process.is_running() for process in family)
+
+
+@pytest.mark.usefixtures("nothing_left")
+def test_live_cluster_has_hits_from_peers_and_each_printed_command_works(tiny: Path) -> None:
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command(tiny, "--stay", "--json"), **pipes, preexec_fn=listen) as demo:
+        try:
+            live = json.loads("".join(takewhile(lambda line: line != "}\n", demo.stdout)) + "}")["live"]
+            family = psutil.Process(demo.pid).children()
+            _explore(live)
+            sockets = [socket for child in psutil.Process(demo.pid).children() for socket in child.net_connections()]
+        finally:
+            demo.send_signal(signal.SIGINT)
+            _, errors = demo.communicate(timeout=60)
+
+    assert (demo.returncode, errors) == (0, "")
+    assert {socket.laddr.ip for socket in sockets} == {"127.0.0.1"}
+    assert not any(process.is_running() for process in family)
+
+
+def _explore(live: dict) -> None:
+    def overview() -> dict:
+        with urllib.request.urlopen(live["web_ui"] + "api/v1/overview", timeout=30) as response:
+            return json.load(response)
+
+    def paste(name: str) -> str:
+        return subprocess.run(live["commands"][name], shell=True, check=True, capture_output=True, text=True).stdout
+
+    def states() -> dict[str, str]:
+        return {node["name"]: node["state"] for node in overview()["nodes"]}
+
+    wait_until(lambda: (overview()["routing"] or {}).get("requests", 0) >= 12, 120.0, "the router checks its requests")
+    assert overview()["savings"]["tokens"]["peer"] > 0
+    assert overview()["problems"] == []
+
+    assert list(live["commands"]) == ["map", "top", "explain", "chat", "drain"]
+    assert "prefix" in paste("map")
+    assert "from kvmesh" in paste("top")
+    assert "a get at B would return 14 of 14 chunks" in paste("explain")
+    assert re.search(r'200 OK.*x-kvmesh-node: [AB].*"cached_tokens": [1-9]', paste("chat"), re.DOTALL)
+
+    paste("drain")
+    wait_until(lambda: states().get("A") != "alive", 30.0, "node A has left")
+    wait_until(lambda: states().get("A") == "alive", 60.0, "node A is back")
 
 
 def test_children_exit_when_demo_is_killed(tiny: Path, tmp_path: Path) -> None:
