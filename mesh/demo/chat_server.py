@@ -24,6 +24,7 @@ from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.prompt_tags import VLLM_HEADER, PromptTag, split_tag
 from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.supervisor import supervised_thread
 
 if TYPE_CHECKING:
     from kvmesh.engines.generation import Generation
@@ -92,7 +93,7 @@ class ChatServer:
     def start(self) -> str:
         """Begin to serve, and to report to the agent."""
         threading.Thread(target=lambda: asyncio.run(self._serve()), name="demo-http", daemon=True).start()
-        threading.Thread(target=self._report_load, name="demo-load", daemon=True).start()
+        supervised_thread("demo-load", self._report_load).start()
         return self._url
 
     async def _serve(self) -> None:

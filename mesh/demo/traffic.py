@@ -11,11 +11,13 @@ import json
 import threading
 import time
 from contextlib import closing
+from functools import partial
 from random import Random
 from types import TracebackType
 from typing import Final, Self
 
 from kvmesh.demo import document as texts
+from kvmesh.transport.supervisor import supervised_thread
 
 CLIENTS: Final = 3
 TURNS: Final = 3
@@ -48,7 +50,7 @@ class Traffic:
     def __enter__(self) -> Self:
         for number in range(CLIENTS):
             random = Random(number)  # noqa: S311 - it draws questions and pauses
-            threading.Thread(target=self._run, args=(random,), name=f"demo-client-{number}", daemon=True).start()
+            supervised_thread(f"demo-client-{number}", partial(self._run, random)).start()
         return self
 
     def __exit__(

@@ -21,6 +21,8 @@ BOUNDS = (
           "a follower may have missed any of the latest entries", "a follower that is further behind takes a snapshot"),
     Bound("DepartureLog._nodes", "kvmesh.discovery.journal.departures._NODE_BITS", 2,
           "the reason of a miss names a node that is gone", "earlier losses are forgotten"),
+    Bound("DepartureLog._totals", "kvmesh.discovery.journal.departures.TOTALS_MAX", 8,
+          "a chunk of any age may be missed", "older totals are thinned out, which overstates distances"),
     Bound("ChunkIndex._equal", "kvmesh.discovery.journal.index._EQUAL_MAX", 1,
           "it only saves memory, and does not count its rows' users", BEGINS_ANEW),
     Bound("KnownAgents.by_name", "kvmesh.provenance.known_agents.AGENTS_MAX", 6,
