@@ -33,6 +33,7 @@ nav:
   - Home: index.md
   - Get started:
       - Quick start: quick-start.md # the README's section, copied by tests/docs/site.py
+      - Will it help?: will-it-help.md
       - Try it, and run a pilot: pilot.md
   - "Guides: engines":
       - vLLM: vllm.md

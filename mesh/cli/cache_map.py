@@ -24,8 +24,8 @@ from kvmesh.cli.prefix_map import MappedPrefix, print_prefixes, read_prefixes
 from kvmesh.protocol.responses.cache_map import Cached, IndexedNode, LabelRow, MapResponse, ModelRow, NamespaceRow, Size
 
 ROWS_SHOWN = 6
-PREFIXES_SHOWN = 5
 """The maximum number of rows per table in the overview, chosen so that the overview fits on one screen."""
+PREFIXES_SHOWN = 5
 NAMESPACE_DIGITS = 12
 """How many hex digits of a namespace id a table shows. The JSON document has all 32."""
 

@@ -1,1 +1,1 @@
-"""Replays request traces on a simulated cluster, for capacity planning."""
+"""Replays request traces on a simulated cluster, with kvmesh and without."""
