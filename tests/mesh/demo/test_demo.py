@@ -115,7 +115,7 @@ def _explore(live: dict) -> None:
         return {node["name"]: node["state"] for node in overview()["nodes"]}
 
     wait_until(lambda: (overview()["routing"] or {}).get("requests", 0) >= 12, 120.0, "the router checks its requests")
-    assert overview()["savings"]["tokens"]["peer"] > 0
+    wait_until(lambda: overview()["savings"]["tokens"]["peer"], 120.0, "a conversation has a hit from a peer")
     assert overview()["problems"] == []
 
     assert list(live["commands"]) == ["map", "top", "explain", "chat", "drain"]
