@@ -4,10 +4,8 @@ import json
 from random import Random
 
 import pytest
-import torch
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvmesh import Namespace
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.journal import departures
 from kvmesh.discovery.journal.departures import DepartureLog
@@ -19,11 +17,9 @@ from kvmesh.web.metrics import EVICTION_DISTANCE, exposition_text
 from kvmesh.web.overview import Overview
 from tests.mesh.cli.agent_flag import at
 from tests.support.agents import MIB
+from tests.support.many_tokens import CHUNK, LONG_SPACE
 
 GIB = 1 << 30
-LONG_SPACE = Namespace(model="m", revision="r", dtype="float32", layers=1, kv_heads=1, head_dim=2)
-"""A chunk has 256 tokens, in one page."""
-CHUNK = torch.zeros(next(iter(LONG_SPACE.tensors.values())).shape)
 
 
 def recent(*misses, engine_tokens=0):

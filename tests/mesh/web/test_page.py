@@ -19,12 +19,12 @@ from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.web import port, server
 from kvmesh.web.api import Api
 from kvmesh.web.guard import Guard, token
-from tests.mesh.queries.test_forecast import CHUNK, LONG_SPACE
 from tests.mesh.router.site import Site
 from tests.support import sessions
 from tests.support.agents import MIB, LocalAgents
 from tests.support.browser import CHROMIUM, Page, browser
 from tests.support.chunks import SPACE, chain_of, put, range_of
+from tests.support.many_tokens import CHUNK, LONG_SPACE
 from tests.support.stub_agents import SPACES, StubAgents, controller_of
 from tests.support.waiting import wait_until
 
