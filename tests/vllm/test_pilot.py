@@ -73,10 +73,12 @@ def without_numbers(output):
 
 
 def for_this_build(shown):
-    """The page shows a release. A version between releases is too long for 80 columns, so its column is hidden."""
-    if ".dev" not in kvmesh.__version__:
+    """The page shows a release. A version between releases is longer, and leaves no room for the column `rtt`."""
+    if ".dev" not in kvmesh.__version__ or " rtt\n" not in shown:
         return shown
-    return re.sub(rf" (version|{RELEASE}) ", " ", shown)
+
+    without_rtt = re.sub(r" +(rtt|-|[\d.]+ ms)$", "", shown, flags=re.MULTILINE)
+    return re.sub(rf" {RELEASE} ", f" {kvmesh.__version__.partition('+')[0]} ", without_rtt)
 
 
 def cached_tokens(outputs):
