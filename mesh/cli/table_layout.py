@@ -123,49 +123,49 @@ class _Sized:
 
 def lay_out(columns: Sequence[Column], rows: Sequence[Sequence[str]], cells: int) -> list[list[FittedColumn]]:
     """The tables to print on a terminal that is `cells` wide. There is one, unless the terminal is very narrow."""
-    sized = [_Sized(column, [row[index] for row in rows]) for index, column in enumerate(columns)]
+    measured = [_Sized(column, [row[index] for row in rows]) for index, column in enumerate(columns)]
     # A column without any value would only take room from the others.
-    filled = [one for one in sized if not rows or set(one.versions[0]) - {"", NOTHING}]
+    filled = [sized for sized in measured if not rows or set(sized.versions[0]) - {"", NOTHING}]
     return [_fitted(section, cells) for section in _sections(_shown(filled, cells), cells)]
 
 
 def _shown(columns: Sequence[_Sized], cells: int) -> list[_Sized]:
-    shown = {one for one in columns if not one.column.wide and not one.column.spare}
-    for one in columns:
-        if one.column.spare and _total(other.wanted for other in (*shown, one)) <= cells:
-            shown.add(one)
+    shown = {sized for sized in columns if not sized.column.wide and not sized.column.spare}
+    for sized in columns:
+        if sized.column.spare and _total(other.wanted for other in (*shown, sized)) <= cells:
+            shown.add(sized)
 
-    has_all_spare = all(one in shown for one in columns if one.column.spare)
-    for one in columns:
-        if one.column.wide and has_all_spare and _total(other.uncut for other in (*shown, one)) <= cells:
-            shown.add(one)
-    return [one for one in columns if one in shown]
+    has_all_spare = all(sized in shown for sized in columns if sized.column.spare)
+    for sized in columns:
+        if sized.column.wide and has_all_spare and _total(other.uncut for other in (*shown, sized)) <= cells:
+            shown.add(sized)
+    return [sized for sized in columns if sized in shown]
 
 
 def _sections(columns: Sequence[_Sized], cells: int) -> list[list[_Sized]]:
     """Split the columns into tables that fit. Each begins with the first column, which identifies the rows."""
     sections = [list(columns[:2])]
-    for one in columns[2:]:
-        if _total(other.least for other in (*sections[-1], one)) > cells:
+    for sized in columns[2:]:
+        if _total(other.least for other in (*sections[-1], sized)) > cells:
             sections.append([columns[0]])
-        sections[-1].append(one)
+        sections[-1].append(sized)
     return sections
 
 
 def _fitted(columns: Sequence[_Sized], cells: int) -> list[FittedColumn]:
     """Cut the widest columns until all fit, and give what is left over to longer versions of the names."""
-    widths = {one: one.uncut for one in columns}
+    widths = {sized: sized.uncut for sized in columns}
     while _total(widths.values()) > cells:
-        shrinkable = [one for one in columns if widths[one] > one.least]
+        shrinkable = [sized for sized in columns if widths[sized] > sized.least]
         if not shrinkable:
             break
-        widest = max(shrinkable, key=lambda one: (widths[one] > one.wanted, not one.column.name, widths[one]))
+        widest = max(shrinkable, key=lambda sized: (widths[sized] > sized.wanted, not sized.column.name, widths[sized]))
         widths[widest] -= 1
 
     fitted = []
-    for one in columns:
-        fitted.append(one.fitted(widths[one] + max(cells - _total(widths.values()), 0)))
-        widths[one] = fitted[-1].width
+    for sized in columns:
+        fitted.append(sized.fitted(widths[sized] + max(cells - _total(widths.values()), 0)))
+        widths[sized] = fitted[-1].width
     return fitted
 
 
