@@ -35,6 +35,8 @@ LOOPBACK_ONLY = "this node listens on loopback only, so other hosts cannot reach
 MESH_PORT_DEFAULT = 7950
 GOSSIP_PORT_DEFAULT = 7951
 HTTP_PORT_DEFAULT = 7952
+SLOT = "{slot}"
+"""As the last part of a ``--disk``, it stands for a numbered subfolder that the agent chooses."""
 ROUTER_PORT_DEFAULT = 8000
 """vLLM's default port, so that clients of an engine can use the router without a change."""
 TRACE_BYTES_DEFAULT = 1 << 30
@@ -311,9 +313,7 @@ class AgentSettings(NodeSettings):
 
         if not 0 <= self.keep_share <= 1:
             raise SettingsError(f"--keep-share {self.keep_share:g}: use a fraction from 0 to 1")
-        paths = [parse_disk(disk)[0] for disk in self.disks]
-        if len(set(paths)) < len(paths):
-            raise SettingsError("--disk names a directory twice: give each device once, with its whole size")
+        _check_disks([parse_disk(disk)[0] for disk in self.disks], are_ephemeral=self.has_ephemeral_disks)
         if self.is_cache_node and (self.engines or self.engine_events):
             raise SettingsError("--cache-node is for a host without engines: drop it, or --engine and --engine-events")
 
@@ -438,6 +438,24 @@ def parse_disk(text: str) -> tuple[Path, int]:
     if size_bytes < EXTENT_ALIGNMENT_BYTES:
         raise SettingsError(f"--disk {text!r}: too small to hold a chunk; write for example {path}:800GiB")
     return Path(path).absolute(), size_bytes
+
+
+def has_slots(path: Path) -> bool:
+    """Whether the folder of a ``--disk`` stands for a slot. An existing disk that is really named so does not."""
+    return path.name == SLOT and not os.path.isdir(path / "kvmesh")
+
+
+def _check_disks(paths: list[Path], *, are_ephemeral: bool) -> None:
+    if len(set(paths)) < len(paths):
+        raise SettingsError("--disk names a directory twice: give each device once, with its whole size")
+
+    for path in paths:
+        if SLOT in str(path) and path.name != SLOT and not os.path.isdir(path):
+            raise SettingsError(f"--disk {path}: {SLOT} must be the whole last part, as in /mnt/shared/{SLOT}:2TiB")
+        if len(paths) > 1 and has_slots(path):
+            raise SettingsError(f"--disk {path}: a slot must be the agent's only disk, since it passes to other hosts")
+        if are_ephemeral and has_slots(path):
+            raise SettingsError(f"--disk {path}: a slot outlives its host, so drop --ephemeral-disks")
 
 
 def parse_size(text: str, *, flag: str = "--memory") -> int:

@@ -87,7 +87,7 @@ class Census:
             self._known[name] = msgspec.structs.replace(agent, is_gone=True)
 
         if names and not dry_run:
-            gone = [self._known[name].without_new_name() for name in names]
+            gone = [self._known[name].as_released() for name in names]
             for name in self._asked:
                 self._ask(self._query(name, gone))
 
@@ -101,6 +101,10 @@ class Census:
     def expected(self) -> dict[str, KnownAgent]:
         """The agents that must confirm a purge, by name."""
         return {name: agent for name, agent in self._known.items() if name in self.live_agents or not agent.is_gone}
+
+    def live_slots(self) -> set[str]:
+        """The folders of the slots that live agents have, which nobody may be advised to remove."""
+        return {self._known[name].slot for name in self.live_agents}
 
     def state_of(self, name: str) -> str | None:
         """A node's state at the entry node; None if it is no member there."""

@@ -9,8 +9,8 @@
               so that a prefix that other users store again does not count as the label's
 
 A purge is complete only if there is at least one agent, every live node has sent its roster and sees the whole cluster,
-and each agent in any roster has confirmed the last step or is gone. A node that fails, restarts or has an unavailable
-disk at any step may still have matching chunks.
+each agent in any roster has confirmed the last step or is gone, and no agent has found an idle slot. A node that fails,
+restarts or has an unavailable disk at any step may still have matching chunks.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ LOST_LABELS: Final = (
     "it has missed labels that its peers have since dropped: upgrade it if it runs 0.5.0 or before, and repeat the "
     "purge in a minute, with --unattributed"
 )
+UNCLAIMED_SLOT: Final = "no live agent has this slot: start one, or remove that folder, and repeat the purge"
 JOINED: Final = "it has joined meanwhile: repeat the purge"
 
 
@@ -83,6 +84,8 @@ class Purge:
     confirmed: set[str] = field(default_factory=set)
     lost_at: set[str] = field(default_factory=set)
     """See `PurgeAnswer.lost_at`."""
+    idle_slots: dict[str, str] = field(default_factory=dict)
+    """See `PurgeAnswer.idle_slots`."""
     epochs: dict[str, int] = field(default_factory=dict)
 
     def run(
@@ -117,6 +120,7 @@ class Purge:
 
         has_own_matches = any(node.chunks > node.shared for node in self.nodes)
         similar = self._count_again() if dry_run or not has_own_matches else []
+        self._note_idle_slots(census)
         return {
             "complete": bool(self.nodes) and all(map(self._is_clean, self.nodes)),
             "confirmed": [node.name for node in self.nodes if self._is_clean(node)],
@@ -132,7 +136,7 @@ class Purge:
         """Fill `self.nodes` with one entry per agent, noting any problem that is known before the first step."""
         for name, agent in sorted(census.expected().items()):
             if name not in census.live_agents:
-                self._give_up(NodePurge(name, problem=_absence(agent, census.state_of(name))))
+                self._give_up(NodePurge(name, problem=_absence(agent, census)))
             elif PURGE_FEATURE not in census.members[name]["meta"]:
                 self._give_up(NodePurge(name, problem=TOO_OLD))
             else:
@@ -180,10 +184,19 @@ class Purge:
         listed = {node.name for node in self.nodes}
         for name, agent in census.expected().items():
             if name not in listed:
-                problem = JOINED if name in census.live_agents else _absence(agent, census.state_of(name))
+                problem = JOINED if name in census.live_agents else _absence(agent, census)
                 self._give_up(NodePurge(name, problem=problem))
 
         self._note_doubts(census.doubts())
+
+    def _note_idle_slots(self, census: Census) -> None:
+        """List each idle slot under its last agent if that is absent, and otherwise under its folder."""
+        listed = {node.name: node for node in self.nodes}
+        for folder, name in sorted(self.idle_slots.items()):
+            if name in listed and name not in census.live_agents:
+                listed.pop(name).problem = _idle_slot(folder, name, census.state_of(name))
+            else:
+                self._give_up(NodePurge(folder, problem=UNCLAIMED_SLOT))
 
     def _note_doubts(self, doubts: dict[str, str]) -> None:
         """Record why these nodes keep the purge from being complete. The agents among them still take part."""
@@ -228,7 +241,7 @@ class Purge:
         return not self._has_problem()
 
     def _has_problem(self) -> bool:
-        return any(node.problem for node in self.nodes)
+        return bool(self.idle_slots) or any(node.problem for node in self.nodes)
 
     def _round(self, step: str) -> list[NodePurge]:
         """Count or delete on each node. Returns the nodes that had matches."""
@@ -323,8 +336,10 @@ class Purge:
             self.given_up.add(node.name)
         elif self.epochs.setdefault(node.name, answer.epoch) != answer.epoch:
             node.problem = "it has restarted meanwhile: repeat the purge"
-        elif answer.away:
-            node.problem = f"{', '.join(sorted(set(answer.away)))} cannot be reached: see `kvmesh doctor` there"
+        elif away := set(answer.away) - answer.idle_slots.keys():
+            node.problem = f"{', '.join(sorted(away))} cannot be reached: see `kvmesh doctor` there"
+
+        self.idle_slots |= answer.idle_slots
         return answer
 
 
@@ -333,12 +348,24 @@ def _pages(value: str, keys: list[bytes]) -> Iterator[dict[str, Any]]:
         yield {"value": value, "keys": pack_keys(keys[start : start + CHAIN_CHUNKS_MAX])}
 
 
-def _absence(agent: KnownAgent, state: str | None) -> str:
-    """The error message for an offline agent. `state`: its membership state on the queried node; None if unknown."""
+def _absence(agent: KnownAgent, census: Census) -> str:
+    """The error message for an offline agent."""
+    state = census.state_of(agent.name)
+    if agent.slot and agent.slot not in census.live_slots():
+        return _idle_slot(agent.slot, agent.name, state)
+
     what = "come back with its disks" if agent.has_disks else "still run behind a network fault"
     wiped = " and its disks are wiped" if agent.has_disks else ""
     status = f"has {state}" if state else "is away"
     return (
         f"it {status}, and may {what}: repeat the purge when it is back, or with "
         f"--gone {agent.name} if it is gone for good{wiped}"
+    )
+
+
+def _idle_slot(folder: str, name: str, state: str | None) -> str:
+    status = f"has {state}" if state else "is away"
+    return (
+        f"it {status}, and its slot is idle: repeat the purge when an agent has taken that, or remove {folder} and "
+        f"repeat it with --gone {name}"
     )

@@ -25,9 +25,11 @@ from kvmesh.disk import loading
 from kvmesh.disk.batches import write_chunks
 from kvmesh.disk.eraser import Eraser
 from kvmesh.disk.health import DiskHealth, is_hung
+from kvmesh.disk.holder import NO_AGENT, Claim, DiskUser
 from kvmesh.disk.reader import DiskReader, without_thread
 from kvmesh.disk.record import RECORD_BYTES, Consistency
 from kvmesh.disk.record_writer import RecordWriter
+from kvmesh.disk.slots import Slot, open_slot, read_slots
 from kvmesh.disk.spaces import SpaceDescriptions
 from kvmesh.disk.terms import restore_terms
 from kvmesh.disk.threads import DiskThreads
@@ -35,6 +37,7 @@ from kvmesh.disk.verifier import Verifier
 from kvmesh.disk.volume import DiskInUseError, Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
 from kvmesh.protocol.responses.agent_stats import DiskRow
+from kvmesh.settings import has_slots
 from kvmesh.store.chunk import Chunk, ReserveRefusal
 from kvmesh.store.eviction import Eviction
 from kvmesh.store.quotas import TenantShares
@@ -46,6 +49,8 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.turns import in_turns
 
 DISK_READ_THREADS: Final = 4
+SLOT_READ_THREADS: Final = 16
+"""A file server gives one stream only a part of its bandwidth."""
 DISK_WAIT_S: Final = 0.5
 """The retry interval for opening a disk that another process has locked."""
 DISK_END_S: Final = 5.0
@@ -78,8 +83,11 @@ class Disk:
         retention: RetentionTable,
         keep_share: float = KEEP_SHARE_DEFAULT,
         shares: TenantShares | None = None,
+        agent: DiskUser = NO_AGENT,
     ) -> None:
         self.path = path
+        """For a slot, this ends with ``{slot}`` until one is taken."""
+        self.is_slot = has_slots(path)
         self.size_bytes = size_bytes // EXTENT_ALIGNMENT_BYTES * EXTENT_ALIGNMENT_BYTES
         self.loaded_bytes = 0
         self.counts: Counter[str] = Counter()
@@ -89,16 +97,19 @@ class Disk:
         """See `Store.before_eviction`."""
         self.on_out: Callable[[], None] = lambda: None
         """Called when the disk is taken out of service."""
+        self.may_be_dead: Callable[[], Callable[[str], bool]] = lambda: lambda _name: False
+        """See `SlotCensus.may_be_dead`."""
 
+        self._agent = agent
         self._retention = retention
         self._keep_share = keep_share
         self._shares = shares
         self.index = self._new_index()
-        self.health = DiskHealth(path, lambda: self.on_out())
+        self.health = DiskHealth(lambda: self.path, lambda: self.on_out(), self._why_taken)
         self.spaces = SpaceDescriptions(lambda spaces: self.writer.submit(self._save_spaces, spaces))
 
         self.writer = DiskThreads(1, "kvmesh-disk-writes")
-        self._readers = DiskThreads(DISK_READ_THREADS, "kvmesh-disk-reads")
+        self._readers = DiskThreads(SLOT_READ_THREADS if self.is_slot else DISK_READ_THREADS, "kvmesh-disk-reads")
         self._volume: Volume | None = None
         self._opened: _Files | None = None
         self._is_closed = False
@@ -110,6 +121,7 @@ class Disk:
         """See `_removing`."""
 
         self._checking: Future[bool] | None = None
+        self._errors_at_lock = 0
         self._verifying: asyncio.Task[None] | None = None
         self._has_failed_verification = False
         self._has_refused = False
@@ -125,9 +137,19 @@ class Disk:
         return self.health.state
 
     @property
+    def claim(self) -> Claim | None:
+        """None until the agent has the disk's lock."""
+        return None if self._volume is None else self._volume.claim
+
+    @property
     def is_out(self) -> bool:
-        """Whether the disk is out of service: it failed to load, was removed, or returned corrupt chunks too often."""
+        """Whether the disk is out of service until the agent restarts. `DiskHealth.reason` says why."""
         return bool(self.health.reason)
+
+    @property
+    def is_taken(self) -> bool:
+        """Whether another agent has opened the disk after this one."""
+        return self.claim is not None and self.claim.taken_by is not None
 
     @property
     def is_loading(self) -> bool:
@@ -137,6 +159,8 @@ class Disk:
     @property
     def is_away(self) -> bool:
         """Whether deleted chunks may survive on this disk: it is unavailable, or a delete or erasure has failed."""
+        if self.is_slot and self.is_taken:  # its new agent answers for it
+            return False
         if self.state not in ("used", "read only"):
             return True
         return self._files.records.has_failed or self._files.eraser.has_failed or self._has_failed_verification
@@ -183,6 +207,7 @@ class Disk:
             "read_bytes": self.counts["read_bytes"],
             "corrupt": self.health.corrupt_chunks,
             "errors": self.health.errors,
+            "is_slot": self.is_slot,
         }
 
     # --- start and end ---------------------------------------------------------------------------------------------
@@ -193,7 +218,7 @@ class Disk:
         try:
             volume, contents, spaces = await self._read_when_unlocked(index)
         except SettingsError as error:
-            self.health.put_out(str(error))
+            self.health.put_out(self._why_taken() or str(error))
             return []
 
         self.index = index
@@ -239,6 +264,10 @@ class Disk:
         if self._volume is not None:
             self._volume.close()
         return True
+
+    async def read_slots(self) -> list[Slot]:
+        """For a slot: all slots of its shared folder. Raises `OSError`."""
+        return await asyncio.get_running_loop().run_in_executor(self._readers, read_slots, self.path.parent)
 
     # --- chunks ----------------------------------------------------------------------------------------------------
     async def write(self, writes: Sequence[tuple[Chunk, memoryview]]) -> set[bytes]:
@@ -373,7 +402,7 @@ class Disk:
         return self.flush(syncs=True) if self._files.records.has_failed else None
 
     def sweep(self) -> None:
-        """Periodic maintenance: detect a hung disk, removed files and clock jumps, rewrite outdated records, sync the
+        """Periodic maintenance: detect a hung disk, lost files and clock jumps, rewrite outdated records, sync the
         changed ones, and retry what has failed."""
         if not self.health.is_loaded:
             return
@@ -434,8 +463,12 @@ class Disk:
     async def _read_when_unlocked(self, index: Store) -> tuple[Volume, loading.Contents, dict[str, Any]]:
         """The disk's files, their contents, and the descriptions of their namespaces."""
 
-        def read() -> tuple[Volume, loading.Contents, dict[str, Any]]:
-            self._volume = Volume(self.path, self.size_bytes)
+        def read(may_be_dead: Callable[[str], bool]) -> tuple[Volume, loading.Contents, dict[str, Any]]:
+            if self.is_slot:
+                self._volume = open_slot(self.path.parent, self.size_bytes, self._agent, may_be_dead)
+            else:
+                self._volume = Volume(self.path, self.size_bytes, self._agent)
+            self.path = self._volume.path
             self.health.waits_for_lock = False
 
             contents = loading.load(self._volume, index.extents)
@@ -444,7 +477,7 @@ class Disk:
 
         while True:
             try:
-                return await asyncio.get_running_loop().run_in_executor(self.writer, read)
+                return await asyncio.get_running_loop().run_in_executor(self.writer, read, self.may_be_dead())
             except DiskInUseError as error:
                 if not self.health.waits_for_lock:
                     log.warning("%s; waiting until it is free", error)
@@ -485,14 +518,33 @@ class Disk:
             self._files.eraser.add((offset, size_bytes, None) for offset, size_bytes in self.index.extents.holes())
 
     def _check_files(self) -> None:
-        """Take the disk out of service if the last background check found its files removed. Start the next check."""
+        """Take the disk out of service if the last background check found its files lost. Start the next check."""
         checking = self._checking
         if self.is_out or (checking is not None and not checking.done()):
             return
 
-        if checking is not None and checking.exception() is None and checking.result():
+        if self.health.put_out_if_taken():
+            return
+        if checking is not None and checking.exception() is None and not checking.result():
             self.health.put_out(f"--disk {self.path}: its files were removed; restart the agent to create them again")
-        self._checking = self._readers.submit(self._files.volume.is_removed)
+            return
+
+        volume = self._files.volume
+        self._checking = self._readers.submit(volume.check)
+        if self._errors_at_lock != self.health.errors:
+            self._errors_at_lock = self.health.errors
+            self.writer.submit(volume.lock_again)
+
+    def _why_taken(self) -> str:
+        taken_by = None if self.claim is None else self.claim.taken_by
+        if taken_by is None:
+            return ""
+
+        remedy = "restart this agent, which then takes another slot" if self.is_slot else "give each its own directory"
+        return (
+            f"--disk {self.path}: the agent {taken_by.name!r} has opened it too, so this host has lost its lock in a "
+            f"partition, or the file system locks only within a host; {remedy}"
+        )
 
     def _held(self, keys: Iterable[bytes]) -> list[Chunk]:
         return [chunk for chunk in map(self.index.order.chunks.get, keys) if chunk is not None]

@@ -1,5 +1,6 @@
 """Whether a disk can be used. After an I/O error it is read-only for a while. While it hangs, it is not used. Repeated
-checksum errors take it out of service until the agent restarts. Runs on the agent's event loop."""
+checksum errors take it out of service until the agent restarts, and so does another agent that opens it. Runs on the
+agent's event loop."""
 
 from __future__ import annotations
 
@@ -21,9 +22,12 @@ log = logging.getLogger(__name__)
 
 
 class DiskHealth:
-    """The state of the disk at `path`. `on_out` is called when the disk is taken out of service."""
+    """The state of the disk at `path`. `on_out` is called when the disk is taken out of service.
 
-    def __init__(self, path: Path, on_out: Callable[[], None]) -> None:
+    `why_taken` returns the message for a disk that another agent has opened, or else an empty string.
+    """
+
+    def __init__(self, path: Callable[[], Path], on_out: Callable[[], None], why_taken: Callable[[], str]) -> None:
         self.is_loaded = False
         self.waits_for_lock = False
         self.hangs = False
@@ -34,6 +38,7 @@ class DiskHealth:
 
         self._path = path
         self._on_out = on_out
+        self._why_taken = why_taken
         self._rests_until_s = 0.0
         self._has_stale_records = False
         self._corrupt_at: deque[float] = deque(maxlen=DISK_CORRUPT_MAX)
@@ -56,25 +61,35 @@ class DiskHealth:
         log.error("%s; the agent runs without this disk", reason)
         self._on_out()
 
+    def put_out_if_taken(self) -> bool:
+        """Stop using the disk if another agent has opened it. Returns whether one has."""
+        reason = self._why_taken()
+        if reason and not self.reason:
+            self.put_out(reason)
+        return bool(reason)
+
     def note_error(self, error: OSError) -> None:
         """Record a failed read or write, and pause writes for `DISK_REST_S`."""
+        if self.put_out_if_taken():
+            return
+
         self.errors += 1
         now = time.monotonic()
         if now >= self._rests_until_s:
-            log.warning("--disk %s: %s; writes are paused for %d s", self._path, error.strerror or error, DISK_REST_S)
+            log.warning("--disk %s: %s; writes are paused for %d s", self._path(), error.strerror or error, DISK_REST_S)
         self._rests_until_s = now + DISK_REST_S
 
     def note_corrupt_chunk(self) -> None:
         """Record a checksum mismatch, and take the disk out of service if mismatches are frequent."""
         self.corrupt_chunks += 1
-        log.warning("--disk %s: dropped a corrupt chunk", self._path)
+        log.warning("--disk %s: dropped a corrupt chunk", self._path())
 
         now = time.monotonic()
         self._corrupt_at.append(now)
         is_frequent = len(self._corrupt_at) == DISK_CORRUPT_MAX and now - self._corrupt_at[0] < DISK_REST_S
         if is_frequent and not self.reason:
             self.put_out(
-                f"--disk {self._path} returned {DISK_CORRUPT_MAX} corrupt chunks within a minute: check the disk, "
+                f"--disk {self._path()} returned {DISK_CORRUPT_MAX} corrupt chunks within a minute: check the disk, "
                 "then restart the agent"
             )
 
@@ -82,7 +97,7 @@ class DiskHealth:
         """Record a checksum mismatch that an unclean stop explains. It does not count against the drive."""
         self.corrupt_chunks += 1
         if not self._has_stale_records:
-            log.warning("--disk %s: dropping corrupt chunks that an unclean stop may have left", self._path)
+            log.warning("--disk %s: dropping corrupt chunks that an unclean stop may have left", self._path())
         self._has_stale_records = True
 
     def note_busy(self, busy_s: float) -> None:
@@ -92,11 +107,11 @@ class DiskHealth:
             self.errors += 1
             log.error(
                 "--disk %s has not responded for %d s, and is not used until it does; check the kernel log",
-                self._path,
+                self._path(),
                 DISK_HANG_S,
             )
         elif self.hangs and not hangs:
-            log.warning("--disk %s responds again", self._path)
+            log.warning("--disk %s responds again", self._path())
         self.hangs = hangs
 
 

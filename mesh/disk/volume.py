@@ -4,7 +4,8 @@ Chunks bypass the page cache (direct I/O), straight from and into the arena: buf
 much CPU, and evicts other programs' pages. Where the file system has no direct I/O, chunks go through the page cache,
 and are dropped from it at once.
 
-Every file is opened relative to the folder, and never through a symlink. All calls block, so they run in threads.
+Every file is opened relative to the folder, and never through a symlink. All I/O fails once another agent has opened
+the folder (`holder`). All calls block, so they run in threads.
 """
 
 from __future__ import annotations
@@ -16,12 +17,15 @@ import json
 import mmap
 import os
 import re
+import secrets
 import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from kvmesh.disk import record
+from kvmesh.disk.holder import NO_AGENT, Claim, DiskUser
+from kvmesh.disk.mounts import mount_of
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES as PAGE
 from kvmesh.transport import syscalls
 from kvmesh.transport.errors import SettingsError
@@ -42,16 +46,24 @@ class DiskInUseError(SettingsError):
 class Volume:
     """The folder ``kvmesh`` in `path`, with room for `size_bytes` of chunks."""
 
-    def __init__(self, path: Path, size_bytes: int) -> None:
-        """Open and lock the files, without changing their content. Raises `SettingsError` if this disk cannot be
-        used."""
+    def __init__(self, path: Path, size_bytes: int, agent: DiskUser = NO_AGENT, *, is_slot: bool = False) -> None:
+        """Open and lock the files for `agent`, without changing their content. Raises `SettingsError` if this disk
+        cannot be used."""
         self.path = path
         self.size_bytes = size_bytes // PAGE * PAGE
         self.is_direct = False
         """Whether chunk I/O bypasses the page cache (``O_DIRECT``)."""
         self._files: list[int] = []
+        self._locks_all_files = False
         with self.explained():
             self._open()
+
+            self.claim = Claim(path / FOLDER, agent)
+            try:
+                self.claim.write()
+            except OSError:
+                if is_slot:  # a disk that fills its file system must still open, but a slot is found by its holder
+                    raise
 
     def load(self) -> tuple[memoryview, int]:
         """Preallocate the space, which takes minutes on some file systems. Returns all records, and the previous size
@@ -69,14 +81,45 @@ class Volume:
     def cut(self) -> None:
         """Truncate the data file to the configured size. Raises `OSError`."""
         if os.fstat(self._data).st_size > self.size_bytes:
+            self.claim.guard()
             os.ftruncate(self._data, self.size_bytes)
 
-    def is_removed(self) -> bool:
-        """Whether one of the disk's files was deleted. Raises `OSError`."""
-        return not all(os.fstat(file).st_nlink for file in self._files)
+    def check(self) -> bool:
+        """Update `claim`. Returns whether all of the disk's files still exist. Raises `OSError`."""
+        with contextlib.suppress(OSError):
+            self.claim.check()
+            self.claim.write()
+
+        try:
+            return all(os.fstat(file).st_nlink for file in self._files)
+        except OSError as error:
+            if error.errno == errno.ESTALE:  # another host has removed it
+                return False
+            raise
+
+    def lock_again(self) -> None:
+        """After an I/O error on NFS 4, where that may mean that the locks have expired: open the files anew, since only
+        that ends the errors. Raises `OSError`, also if another agent has the lock."""
+        if not self._locks_all_files:
+            return
+
+        self.claim.guard()
+        reopened = {self._records: ("records", 0), self._data: ("data", 0)}
+        if self._direct != self._data:
+            reopened[self._direct] = "data", os.O_DIRECT
+
+        self._reopen(self._head, "head", 0)
+        fcntl.flock(self._head, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        self.claim.check()
+        self.claim.guard()
+
+        for file, (name, flags) in reopened.items():
+            self._reopen(file, name, flags)
+            self._share_lock(file)
 
     def read(self, offset: int, into: memoryview) -> None:
         """Read from `offset` into `into`, which must be page-aligned. Raises `OSError`."""
+        self.claim.guard()
         end = len(into) // PAGE * PAGE if self.is_direct else 0
         _read(self._direct, offset, into[:end])
         _read(self._data, offset + end, into[end:])
@@ -85,6 +128,7 @@ class Volume:
 
     def write(self, offset: int, chunk: memoryview) -> None:
         """Write `chunk`, which must be page-aligned, to `offset`. Raises `OSError`."""
+        self.claim.guard()
         end = len(chunk) // PAGE * PAGE if self.is_direct else 0
         _write(self._direct, offset, chunk[:end])
         if end < len(chunk):  # zero the rest of the last page, which may have bytes of an earlier chunk
@@ -123,6 +167,7 @@ class Volume:
 
     def write_record(self, number: int, packed: bytes) -> None:
         """Write one or more consecutive packed records, starting at slot `number`. Raises `OSError`."""
+        self.claim.guard()
         _write(self._records, number * record.RECORD_BYTES, memoryview(packed))
 
     def clear_record(self, number: int) -> None:
@@ -142,6 +187,7 @@ class Volume:
 
     def save_spaces(self, spaces: dict[str, Any]) -> None:
         """Replace the file of namespace descriptions. Raises `OSError`."""
+        self.claim.guard()
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         with open(os.open("spaces.new", flags, 0o600, dir_fd=self._folder), "w") as file:
             json.dump(spaces, file)
@@ -182,7 +228,7 @@ class Volume:
             raise type(error)(f"--disk {self.path}: {error}") from None
         except OSError as error:
             self.close()
-            raise SettingsError(f"--disk {self.path}: {_reason(error, self.size_bytes)}") from None
+            raise SettingsError(f"--disk {self.path}: {why_unusable(error, self.size_bytes)}") from None
 
     # --- internals -------------------------------------------------------------------------------------------------
     def _open(self) -> None:
@@ -190,11 +236,13 @@ class Volume:
             os.mkdir(self.path / FOLDER, 0o700)
         self._folder = os.open(self.path / FOLDER, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         self._files.append(self._folder)
-        owner = os.fstat(self._folder)
-        if owner.st_uid != os.getuid():
-            raise SettingsError(f"its directory {FOLDER!r} belongs to user {owner.st_uid}, not to the agent's user")
+        owner = os.fstat(self._folder).st_uid
+        if owner != os.getuid() and owner != self._owner_of_new_files():
+            raise SettingsError(
+                f"its directory {FOLDER!r} belongs to user {owner}, not to the agent's user: chown it, or use another"
+            )
 
-        head = self._file("head")
+        head = self._head = self._file("head")
         try:
             fcntl.flock(head, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -203,19 +251,51 @@ class Volume:
         header = os.pread(head, 4096, 0).rstrip(b"\0")  # a power cut may keep a new file's size without its bytes
         record.check_head(header)
         self._records = self._file("records")
-        self._data = self._file("data")
+        self._data = self._direct = self._file("data")
+        self._locks_all_files = mount_of(self.path).kind == "nfs4"
+        self._share_lock(self._records)
+        self._share_lock(self._data)
+
         if not header:
             _write(head, 0, memoryview(record.HEAD))
             os.fdatasync(head)
             with contextlib.suppress(OSError):  # not every file system can sync a directory
                 os.fsync(self._folder)
 
+    def _owner_of_new_files(self) -> int | None:
+        """A file server may map the agent's user to another. None if the agent may not create a file."""
+        name = f".owner.{secrets.token_hex(8)}"
+        try:
+            file = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=self._folder)
+        except PermissionError:
+            return None
+
+        try:
+            return os.fstat(file).st_uid
+        finally:
+            os.close(file)
+            os.unlink(name, dir_fd=self._folder)
+
+    def _share_lock(self, file: int) -> None:
+        """NFS 4 fails the I/O of a file whose lock has expired (fcntl(2), "Lost locks"). That also stops the writes
+        that were under way when a partition began, which no check of `claim` can."""
+        if self._locks_all_files:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+    def _reopen(self, file: int, name: str, flags: int) -> None:
+        """Open a file anew under the same descriptor, which other threads may be using."""
+        opened = os.open(name, flags | os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._folder)
+        try:
+            os.dup2(opened, file, inheritable=False)
+        finally:
+            os.close(opened)
+
     def _take_room(self, old_bytes: int) -> None:
         """Preallocate all space, so that a full file system is noticed at startup and not under load."""
         records_bytes = self.size_bytes // BYTES_PER_RECORD * record.RECORD_BYTES + PAGE
         if old_bytes < self.size_bytes:
             try:
-                os.posix_fallocate(self._data, 0, self.size_bytes)
+                self._allocate()
                 system = os.fstatvfs(self._data)
                 taken_bytes = os.fstat(self._records).st_blocks * 512
                 needed_bytes = max(records_bytes - taken_bytes, 0) + SPARE_BYTES
@@ -228,11 +308,21 @@ class Volume:
         with contextlib.suppress(OSError):  # a folder that fills its file system to the last byte must still open
             syscalls.reserve_space(self._records, records_bytes)
 
-        self._direct = self._data
         with contextlib.suppress(OSError):
             self._direct = self._file("data", os.O_DIRECT)
+            self._share_lock(self._direct)
             self._try_direct()
             self.is_direct = True
+
+    def _allocate(self) -> None:
+        """Where a file system cannot reserve space, glibc would write to every block. The file stays sparse there."""
+        try:
+            syscalls.reserve_space(self._data, PAGE)
+        except OSError as error:
+            if error.errno == errno.EOPNOTSUPP:
+                os.ftruncate(self._data, self.size_bytes)
+                return
+        os.posix_fallocate(self._data, 0, self.size_bytes)
 
     def _file(self, name: str, flags: int = 0) -> int:
         flags |= os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
@@ -246,6 +336,7 @@ class Volume:
         """Some file systems accept ``O_DIRECT`` but refuse the I/O. So test it by rewriting the first page."""
         page = aligned_buffer(PAGE)
         _read(self._direct, 0, page)
+        self.claim.guard()
         _write(self._direct, 0, page)
 
 
@@ -273,7 +364,8 @@ def _write(file: int, offset: int, data: memoryview) -> None:
         offset += count
 
 
-def _reason(error: OSError, size_bytes: int) -> str:
+def why_unusable(error: OSError, size_bytes: int) -> str:
+    """What an error while opening a disk means, and what to do."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         return f"not enough free space for {size_bytes / GIB:.1f} GiB: use a smaller size"
     if error.errno == errno.ENOENT:
@@ -282,4 +374,6 @@ def _reason(error: OSError, size_bytes: int) -> str:
         return f"its {FOLDER!r} is a symlink or a file, and must be a directory"
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
         return f"this user cannot write there ({error.strerror})"
+    if error.errno == errno.ENOLCK:
+        return "its file system grants no lock: mount it with flock, or use another"
     return f"it cannot be used: {error.strerror}"

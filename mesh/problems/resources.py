@@ -72,7 +72,9 @@ def _idle_disks(state: ClusterState) -> Iterator[Problem]:
             evidence = f"recent requests missed {missed} while the disks were {idle['free_share']:.0%} empty"
 
             wear = f"{size_text(idle['bytes_a_day'])} a day, {idle['writes_a_day']:,.1f} times the disks' size"
-            remedy = f"--disk-write all keeps them, but would write {wear}; most drives are rated for once a day"
+            remedy = f"--disk-write all keeps them, but would write {wear}"
+            if not any(disk.is_slot for disk in stats.disk.disks):
+                remedy += "; most drives are rated for once a day"
             yield problem("disk_idle", [node], evidence, remedy, alerts=False)
 
 
@@ -89,13 +91,16 @@ def disk_problem(node: str, disk: ReportedDisk) -> Problem | None:
     if disk.state == "hangs":
         remedy = "check the kernel log (dmesg); the disk is used again once it responds"
         return problem("disk_fault", [node], f"{disk.path}: not responding", remedy, "problem")
+    if disk.state == "waits" and disk.is_slot:
+        remedy = "wait two minutes for a lost host's lock to expire; if it lasts, give each agent its own --name"
+        return problem("disk_fault", [node], f"{disk.path}: the slot that it wants is locked", remedy)
     if disk.state == "waits":
         remedy = "give each agent its own directory; after a restart, this one takes over once the old one has exited"
         return problem("disk_fault", [node], f"{disk.path}: another agent uses it", remedy)
     if disk.state == "read only":
         return problem("disk_fault", [node], f"{disk.path}: read-only after an error", "check the agent's log")
 
-    if disk.writes_a_day > DISK_WRITES_A_DAY_MAX:
+    if disk.writes_a_day > DISK_WRITES_A_DAY_MAX and not disk.is_slot:
         remedy = "most drives are rated for 1 per day: check this one's rating, add disks, or drop --disk-write all"
         evidence = f"{disk.path}: {disk.writes_a_day:.2g} drive writes per day"
         return problem("disk_wear", [node], evidence, remedy, alerts=False)

@@ -67,6 +67,7 @@ class ReportedDisk(msgspec.Struct, frozen=True):
     state: str
     reason: str = ""
     writes_a_day: float = 0.0
+    is_slot: bool = False
 
 
 class _Disks(msgspec.Struct, frozen=True):

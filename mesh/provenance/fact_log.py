@@ -22,6 +22,7 @@ from typing import Final
 import msgspec
 
 from kvmesh.discovery.gossip.private_file import replace_private
+from kvmesh.disk.holder import Claim
 
 HEADS: Final = {version: b'{"format": "kvmesh provenance", "version": %d}\n' % version for version in (1, 2)}
 HEAD: Final = HEADS[2]
@@ -30,13 +31,17 @@ log = logging.getLogger(__name__)
 
 
 class FactLog:
-    """One provenance file. Its I/O runs on `threads` (its disk's thread pool), or else on the default executor."""
+    """One provenance file. Its I/O runs on `threads` (its disk's thread pool), or else on the default executor.
 
-    def __init__(self, path: Path, threads: Executor | None = None) -> None:
+    `claim`: that of its disk. Nothing is written once another agent has opened the disk.
+    """
+
+    def __init__(self, path: Path, threads: Executor | None = None, claim: Claim | None = None) -> None:
         self.path = path
         self.has_failed = False
         """A write failed, so the file may lack records, or still contain some that should have been removed."""
         self._threads = threads
+        self._claim = claim
         self._facts: list[Iterable[object]] = []
         self._replaces = False
         self.saving: asyncio.Task[None] | None = None
@@ -84,7 +89,7 @@ class FactLog:
             self.saving = None
 
     def _read(self) -> bytes:
-        if self._threads is not None:  # the disk is locked, so no other process is replacing the file
+        if self._threads is not None and not self._is_taken():  # so no other process is replacing the file
             self._remove_temporary_files()
 
         with open(os.open(self.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
@@ -96,8 +101,19 @@ class FactLog:
             for path in self.path.parent.glob(f".{self.path.name}.*"):
                 path.unlink()
 
+    def _is_taken(self) -> bool:
+        try:
+            if self._claim is not None:
+                self._claim.guard()
+        except OSError:  # the disk reports that
+            return True
+        return False
+
     def _write(self, facts: Iterable[object], replaces: bool) -> None:
         text = b"".join(msgspec.json.encode(fact) + b"\n" for fact in facts)
+        if self._is_taken():
+            return
+
         if replaces or not self.path.exists():
             self.path.parent.mkdir(0o700, parents=self._threads is None, exist_ok=True)
             replace_private(self.path, HEAD + text)

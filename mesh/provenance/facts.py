@@ -25,6 +25,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
+from kvmesh.disk.holder import DiskUser
 from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.provenance.ephemeral_hosts import EphemeralFact
@@ -49,14 +50,6 @@ LEARNED_AT_ONCE: Final = 2000
 
 class Named(Labelled, tag="name"):
     """A display name and the chunks of its prompt."""
-
-
-class DiskUser(msgspec.Struct, tag="user", frozen=True):
-    """The agent that last opened this disk, and how many disks it had."""
-
-    name: str
-    epoch: int
-    disks: int
 
 
 class Origin(msgspec.Struct, tag="namespace", omit_defaults=True, gc=False):
@@ -100,6 +93,7 @@ class Provenance:
     def __init__(
         self, user: DiskUser, shown: DisplayNames, table: LabelTable, on_origin: Callable[[bytes], None]
     ) -> None:
+        self.user = user
         self.shown = shown
         self.late = LateLabels()
         self.origins: dict[bytes, Origin] = {}
@@ -112,7 +106,6 @@ class Provenance:
         self.opening: set[str] = set()
         """The files that are still being read."""
 
-        self._user = user
         self._table = table
         self._on_origin = on_origin
         self._earlier_users: Counter[DiskUser] = Counter()
@@ -247,8 +240,8 @@ class Provenance:
                 self.known_agents.ephemeral.restore(fact.sighting)
             case DiskUser():
                 self._earlier_users[fact] += 1
-                if fact.name != self._user.name and self._earlier_users[fact] == fact.disks:  # node was renamed
-                    self.known_agents.add_former_name(fact.name, fact.epoch, self._user.name)
+                if fact.name != self.user.name and self._earlier_users[fact] == fact.disks:  # node was renamed
+                    self.known_agents.add_former_name(fact.name, fact.epoch, self.user.name)
             case Origin():
                 self.add_origin(fact)
             case Laggard():
@@ -303,7 +296,7 @@ class Provenance:
     def _snapshot(self, *, is_disk: bool) -> Iterable[Fact]:
         facts: list[Fact] = []
         if is_disk:
-            facts += [self._user, *self.served, *self.origins.values()]
+            facts += [self.user, *self.served, *self.origins.values()]
         facts += self.known_agents.by_name.values()
         if is_disk:
             facts += map(EphemeralFact, self.known_agents.ephemeral.saved.values())

@@ -26,7 +26,7 @@ class KnownAgents:
         self.by_name: dict[str, KnownAgent] = {}
         self.not_gone: dict[str, KnownAgent] = {}
         self.unannounced: set[KnownAgent] = set()
-        """This node's former names, which peers may not yet know to be gone. `Roster` announces them."""
+        """What only this node knows from its disks: its former names, and slots' agents. `Roster` announces them."""
         self.ephemeral = EphemeralHosts(self.by_name, on_change)
         self._on_change = on_change
         self._trimmed_epoch = 0
@@ -65,8 +65,11 @@ class KnownAgents:
             name = agent.renamed_to
         return name
 
-    def add_former_name(self, name: str, epoch: int, own_name: str) -> None:
-        """Record that this node was renamed, so the agent `name` is gone."""
-        former = KnownAgent(name, epoch, has_disks=False, is_gone=True, renamed_to=own_name)
-        self.add(former)
-        self.unannounced.add(former)
+    def add_former_name(self, name: str, epoch: int, new_name: str) -> None:
+        """Record that the agent `name` is gone, since another has opened all its disks."""
+        self.announce(KnownAgent(name, epoch, has_disks=False, is_gone=True, renamed_to=new_name))
+
+    def announce(self, agent: KnownAgent) -> None:
+        """Remember an agent, and have the peers told of it."""
+        self.add(agent)
+        self.unannounced.add(agent)

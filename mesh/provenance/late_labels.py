@@ -48,6 +48,8 @@ class Laggard(msgspec.Struct, tag="laggard", frozen=True, omit_defaults=True):
     has_disks: bool = False
     known: tuple[str, ...] = ()
     """For `ANYBODY`: the agents that it does not stand for. Each has confirmed, or is a laggard itself."""
+    slot: str = ""
+    """The number of the slot that it had then. The slot's later agents lack those rounds too."""
 
 
 class LateLabels:
@@ -95,6 +97,7 @@ class LateLabels:
             has_lost=earlier.has_lost or laggard.has_lost,
             has_disks=earlier.has_disks or laggard.has_disks,
             known=tuple(sorted(set(earlier.known).intersection(laggard.known))),
+            slot=earlier.slot or laggard.slot,
         )
 
     def forget(self, label: str | None) -> None:

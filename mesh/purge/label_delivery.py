@@ -12,7 +12,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from kvmesh import limits_reached
 from kvmesh.discovery import Discovery, Member
@@ -108,6 +111,7 @@ class LabelDelivery:
         late = self._late
         agents = self._roster.expected()
         is_complete = self._roster.is_complete
+        self._follow_slots()
         if is_complete:
             self._follow_roster(agents)
 
@@ -118,7 +122,8 @@ class LabelDelivery:
         if unsent:
             done = {member.name for member, has_confirmed in zip(members, confirmed, strict=True) if has_confirmed}
             for name in agents.keys() - done:
-                late.add_laggard(Laggard(name, min(rounds), has_disks=agents[name].has_disks))
+                slot = self._slot_of(name)
+                late.add_laggard(Laggard(name, min(rounds), has_disks=agents[name].has_disks, slot=slot))
             if not is_complete:
                 self._note_unknown_agents(agents, min(rounds))
         late.sent(rounds)
@@ -141,6 +146,17 @@ class LabelDelivery:
             late.add_laggard(Laggard(name, anybody.since, has_disks=agents[name].has_disks))
         late.laggards[ANYBODY] = Laggard(ANYBODY, min(anybody.since, first_round), known=tuple(agents))
 
+    def _follow_slots(self) -> None:
+        """A laggard may return on another slot, so its confirmation does not speak for the one that it had."""
+        by_slot = {laggard.slot: laggard for laggard in self._late.laggards.values() if laggard.slot}
+        for name in self._facts.known_agents.not_gone if by_slot else ():
+            if (laggard := by_slot.get(self._slot_of(name))) and laggard.name != name:
+                self._late.add_laggard(msgspec.structs.replace(laggard, name=name))
+
+    def _slot_of(self, name: str) -> str:
+        agent = self._facts.known_agents.by_name.get(name)
+        return Path(agent.slot).name if agent else ""
+
     def _follow_roster(self, agents: dict[str, KnownAgent]) -> None:
         """Replace each laggard that is no agent any more by those that may have its chunks.
 
@@ -152,7 +168,7 @@ class LabelDelivery:
             laggard = late.laggards.pop(name)
             for holder in self._holders(laggard, agents):
                 has_disks = holder not in agents or agents[holder].has_disks
-                late.add_laggard(Laggard(holder, laggard.since, laggard.has_lost, has_disks))
+                late.add_laggard(Laggard(holder, laggard.since, laggard.has_lost, has_disks, slot=laggard.slot))
 
             if name == ANYBODY:  # any agent may have fetched a copy from an unknown one that is gone
                 for agent in agents.values():

@@ -39,7 +39,7 @@ class _MemberList(msgspec.Struct):
 async def ask_roster(call: Call, member: Member, gone: list[KnownAgent], timeout_s: float) -> FullRosterAnswer | None:
     """Tell `member` which agents are `gone`, and return its roster. None if it does not respond."""
     if level_of(member.meta) < RENAMES_LEVEL:
-        gone = [agent.without_new_name() for agent in gone]
+        gone = [agent.as_released() for agent in gone]
 
     query: RosterQuery
     if member.has_feature(ROSTER_FEATURE):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from typing import Final, Protocol
@@ -65,12 +65,21 @@ class _Deletion:
     """The matching chunks that remain to be deleted: their sizes in bytes, by key."""
 
 
+def reads_slots(query: PurgeQuery) -> bool:
+    """Whether a step must report idle slots: a preview, the one that confirms, and one before a label is forgotten."""
+    if query.step == "find":
+        return query.by == "label" and bool(query.value) and not query.offset
+    return query.step in ("count", "erase")
+
+
 class NodePurger:
     """Executes the steps of purges on this node."""
 
     def __init__(self, held: HeldChunks, prompts: TaggedPrompts, tenant_names: Collection[str] = ()) -> None:
         self.lost_at: Callable[[], list[str]] = list
         """See `LabelDelivery.lost_at`. Set once the node has its discovery."""
+        self.idle_slots: Callable[[], Awaitable[tuple[dict[str, str], list[str]]]] | None = None
+        """See `SharedDisks.idle_slots`. Set together with `lost_at`."""
         self._prompts = prompts
         self._held = held
         self._facts = held.provenance
@@ -107,6 +116,10 @@ class NodePurger:
             answer.is_busy |= held.is_erasing
         if query.step == "forget":
             away += await self._facts.flush(SAVE_S)
+
+        if self.idle_slots is not None and reads_slots(query):
+            answer.idle_slots, unreached = await self.idle_slots()
+            away += unreached
 
         answer.away = away
         return answer

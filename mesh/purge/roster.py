@@ -57,7 +57,7 @@ class _Peer:
 
     member: Member
     announced: set[KnownAgent] = field(default_factory=set)
-    """The set of permanently gone agents that was last announced to this peer and acknowledged."""
+    """The records that were last announced to this peer and acknowledged."""
     failures: int = 0
     retry_at: float = 0.0
     merge_at: float = 0.0
@@ -230,7 +230,7 @@ class Roster:
         for agent in answer.agents:
             self._add(agent)
             saved = self._known.by_name.get(agent.name)
-            if saved and saved.is_gone and saved.without_new_name().supersedes(agent):
+            if saved and saved.is_gone and saved.as_released().supersedes(agent):
                 self._known.unannounced.add(saved)  # the peer missed it: it was away, or we stopped before announcing
 
         for host in answer.ephemeral:
@@ -244,7 +244,7 @@ class Roster:
                 self._note(agent, seen_at=time.time() - age_s)
 
     async def _announce(self) -> None:
-        """Tell each live peer which agents are gone for good. Nodes that start later learn it from those peers."""
+        """Send each live peer the `KnownAgents.unannounced`. Nodes that start later learn them from those peers."""
         gone = set(self._known.unannounced)
         if not gone:
             return

@@ -117,6 +117,29 @@ def test_absent_agent_gets_the_label_when_it_returns(fleet, sender):
     assert (count_held(fleet, returned, keys), count_held(fleet, returned, others)) == (0, 4)
 
 
+def test_slot_gets_the_label_that_its_agent_has_missed_if_that_returns_on_another(fleet):
+    def start(name):
+        fleet.add_agent(name, 4 << 20, disks=(f"{fleet.directory}/{{slot}}:4MiB",), disk_write="all")
+        time.sleep(2)
+
+    add_hosts(fleet, "sender")
+    start("away")
+    keys = put(fleet, "away", new_keys(4))
+    fleet.pass_time(10)
+    fleet.remove("away")
+    label(fleet, "sender", keys, "x")
+    wait_for_rounds()
+
+    start("successor")
+    start("away")
+    wait_for_rounds()
+    wait_for_rounds()
+
+    assert (late_count(fleet, "sender"), count_held(fleet, "successor", keys)) == (0, 4)
+    assert purge(fleet, "sender", label="x")["complete"]
+    assert count_held(fleet, "successor", keys) == 0
+
+
 @pytest.mark.parametrize("absent_agent", ["is declared gone", "returns", "returns during the purge"])
 def test_full_table_fails_purges_only_while_the_agent_that_missed_a_label_may_have_its_chunks(
     fleet, monkeypatch, absent_agent

@@ -223,8 +223,11 @@ class Fleet:
         """Start a node and join it to its seed nodes. Other nodes learn of it only through later gossip."""
         node.epoch = next(self._epochs)
         node.epochs[node.epoch] = self.now
-        node.process = Process(self, node)
+        node.process = self.new_process(node)
         self._dial(node, node.seeds)
+
+    def new_process(self, node: Node) -> Process:
+        return Process(self, node)
 
     def stop(self, node: Node, *, in_order: bool) -> None:
         if in_order:

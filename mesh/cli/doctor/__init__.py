@@ -7,7 +7,8 @@ Start at `checks`. The modules:
     running          the cluster's problems, and what works on a running node
     local_router     a host with a router or a controller instead of an agent
     software         Python, packages and the C extension
-    host             memory, limits, file systems, GPUs and RDMA NICs
+    host             memory, limits, GPUs and RDMA NICs
+    disks            the folder of a --disk, and its file system
     rdma             whether the running agent uses RDMA, or why not
     endpoints        the agent's socket directory and ports
     agent_settings   the key file, HTTP port, engines, disks and seeds in an agent's flags

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import socket
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
 from kvmesh.cli.doctor import probe
+from kvmesh.cli.doctor.disks import check_file_system, check_folder
 from kvmesh.cli.doctor.endpoints import why_taken
 from kvmesh.cli.doctor.finding import Finding
-from kvmesh.cli.doctor.host import check_file_system
 from kvmesh.client.engine_api import Engine
 from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint
-from kvmesh.disk.volume import FOLDER
 from kvmesh.node.addresses import bind_address
-from kvmesh.settings import GOSSIP_PORT_DEFAULT, AgentSettings, parse_address, parse_disk
+from kvmesh.settings import GOSSIP_PORT_DEFAULT, AgentSettings, has_slots, parse_address, parse_disk
 from kvmesh.transport.errors import CallerError, SettingsError, UnreachableError
-from kvmesh.transport.limits import GIB
 
 SEEDS_PROBED_MAX: Final = 3
 
@@ -46,32 +41,14 @@ def check_settings(settings: AgentSettings, *, agent_runs: bool) -> Iterator[Fin
         yield Finding("http port", "problem", f"{host}:{port} cannot be used: {why}", "use another --http-port, or off")
 
     for path, size_bytes in map(parse_disk, settings.disks):
-        yield _check_disk(path, size_bytes)
-        yield from filter(None, [check_file_system(str(path))])
+        yield check_folder(path, size_bytes)
+        yield from filter(None, [check_file_system(str(path), is_slot=has_slots(path))])
 
     if settings.membership == "gossip":
         for seed in settings.join[:SEEDS_PROBED_MAX]:
             address = parse_address(seed, flag="--join", port=GOSSIP_PORT_DEFAULT)
             finding = probe.probe_seed(*address, keyring, settings.label)
             yield Finding("join", finding.status, finding.what, finding.advice)
-
-
-def _check_disk(path: Path, size_bytes: int) -> Finding:
-    if not os.path.isdir(path):
-        return Finding("disk", "problem", f"{path} is not a directory", "create it, or mount the disk first")
-    folder = path / FOLDER if os.path.isdir(path / FOLDER) else path
-    if not os.access(folder, os.W_OK | os.X_OK):
-        return Finding("disk", "problem", f"this user cannot write to {path}", "give it to the agent's user")
-
-    data = path / FOLDER / "data"
-    room_bytes = shutil.disk_usage(path).free
-    if os.path.isfile(data):
-        room_bytes += os.path.getsize(data)
-
-    what = f"{path} has room for {room_bytes / GIB:.1f} GiB"
-    if room_bytes < size_bytes:
-        return Finding("disk", "problem", f"{what}, not {size_bytes / GIB:.1f}", "use a smaller size")
-    return Finding("disk", "ok", what)
 
 
 def _check_engine(url: str) -> Finding:

@@ -1,11 +1,10 @@
-"""Checks the host's resources: memory, process limits, file systems, GPUs and RDMA NICs."""
+"""Checks the host's resources: memory, process limits, GPUs and RDMA NICs."""
 
 from __future__ import annotations
 
 import os
 import resource
 from collections.abc import Callable
-from pathlib import Path
 
 from kvmesh.cli.doctor.finding import Finding
 from kvmesh.node.host import HostFacts
@@ -18,34 +17,6 @@ DESCRIPTORS_WANTED = 4096
 """Enough for hundreds of connections and peers."""
 DEV_SHM = "/dev/shm"  # noqa: S108 - only its size is read
 DEV_SHM_WANTED_BYTES = 1 * GIB
-NO_RESERVATION = {
-    "zfs": "ZFS does not reserve space, so it can fill up later",
-    "btrfs": "btrfs copies on write, so it can fill up later",
-    "nfs": "NFS before 4.2 cannot reserve space, so a first start writes the whole size",
-    "nfs4": "NFS before 4.2 cannot reserve space, so a first start writes the whole size",
-}
-"""File system types that do not guarantee preallocated space, and why."""
-IN_MEMORY = ("tmpfs", "ramfs")
-
-
-def check_file_system(path: str, mounts: Path = Path("/proc/self/mounts")) -> Finding | None:
-    """A finding if the file system of a disk is in memory, or does not guarantee preallocated space."""
-    try:
-        lines = [line.split() for line in mounts.read_text(errors="replace").splitlines()]
-    except OSError:
-        return None
-
-    kinds = {Path(point.replace("\\040", " ")): kind for _, point, kind, *_ in lines}
-    real = Path(os.path.realpath(path))
-    kind = next((kinds[folder] for folder in (real, *real.parents) if folder in kinds), "")
-    if kind in IN_MEMORY:
-        what = f"{path} is on {kind}: it takes memory beyond --memory, and its chunks are lost at a reboot"
-        return Finding("disk", "warning", what, "use a folder on an NVMe drive, or add its size to --memory instead")
-
-    why = NO_RESERVATION.get(kind)
-    if why is None:
-        return None
-    return Finding("disk", "note", f"{path}: {why}", "leave free space there, or use ext4 or XFS")
 
 
 def check_memfd(create: Callable[[str], int]) -> Finding:
@@ -93,8 +64,10 @@ def check_placement(warning: PlacementWarning) -> Finding:
     return Finding("numa", "warning", warning["reason"], warning["remedy"])
 
 
-def check_dev_shm(total_bytes: int | None) -> Finding:
+def check_dev_shm(total_bytes: int | None, *, has_engines: bool = True) -> Finding:
     """Whether /dev/shm is large enough for the processes of an engine. The arena does not need it."""
+    if not has_engines:
+        return Finding(DEV_SHM, "ok", "only engines need it, and none can run in this environment")
     if total_bytes is None:
         return Finding(DEV_SHM, "note", "missing: kvmesh does not need it, but most engines do")
     if total_bytes < DEV_SHM_WANTED_BYTES:

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from kvmesh.cli.doctor.disks import check_file_system
 from kvmesh.cli.doctor.finding import Finding
-from kvmesh.cli.doctor.host import check_file_system, check_placement
+from kvmesh.cli.doctor.host import check_placement
 from kvmesh.cli.doctor.rdma import check_rdma
 from kvmesh.cli.problems import lists_problems, read_problems
 from kvmesh.problems.resources import disk_problem, rdma_problem
@@ -110,10 +111,11 @@ def _working_parts(own: MemberRow, stats: StatsResponse) -> Iterator[Finding]:
 
 def _working_disks(disks: list[DiskRow]) -> Iterator[Finding]:
     for disk in disks:
+        is_slot = disk.get("is_slot", False)
         if disk_problem("", msgspec.convert(disk, ReportedDisk)) is None:
-            what = f"{disk['path']}: {disk['chunks']} chunks; {disk['writes_a_day']:.2g} drive writes per day"
-            yield Finding("disk", "ok", what)
-        if finding := check_file_system(disk["path"]):
+            wear = "" if is_slot else f"; {disk['writes_a_day']:.2g} drive writes per day"
+            yield Finding("disk", "ok", f"{disk['path']}: {disk['chunks']} chunks{wear}")
+        if finding := check_file_system(disk["path"], is_slot=is_slot):
             yield finding
 
 

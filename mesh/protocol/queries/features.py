@@ -15,7 +15,7 @@ LATE_LABELS_LEVEL: Final = 1
 EPHEMERAL_LEVEL: Final = 1
 """From this level on, a node keeps and forwards the sightings of agents with ``--ephemeral-disks``."""
 RENAMES_LEVEL: Final = 2
-"""From this level on, a node keeps and forwards `KnownAgent.renamed_to`."""
+"""From this level on, a node keeps and forwards `KnownAgent.renamed_to` and `KnownAgent.slot`."""
 REREAD_LEVEL: Final = 2
 """From this level on, an agent accepts `RereadQuery`."""
 PURGE_FEATURE: Final = "purge"

@@ -53,6 +53,8 @@ class PurgeAnswer(msgspec.Struct):
     """If a "count" step matched nothing: similar names to suggest, from those that the node knows in plain text."""
     lost_at: list[str] = []
     """The agents that have missed late labels which this one has dropped, and that do not know so yet."""
+    idle_slots: dict[str, str] = {}
+    """See `SlotCensus.idle`. The folders are in `away` too, which a release up to 0.6.0 forwards and heeds."""
 
 
 class LabelsQuery(Query, frozen=True, tag="labels"):
@@ -100,6 +102,8 @@ class KnownAgent(msgspec.Struct, frozen=True, tag="agent", omit_defaults=True):
     """The agent is gone for good: it cannot rejoin with chunks from this incarnation."""
     renamed_to: Annotated[str, msgspec.Meta(max_length=256)] = ""
     """It is gone because the agent of this name has opened all its disks. Releases up to 0.6.0 do not tell."""
+    slot: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+    """The folder of its slot on a shared file system, if it has one and that is known."""
 
     @classmethod
     def of_member(cls, name: str, epoch: int, state: str, meta: Mapping[str, str]) -> KnownAgent:
@@ -111,18 +115,18 @@ class KnownAgent(msgspec.Struct, frozen=True, tag="agent", omit_defaults=True):
         """Whether this record is newer than `other`, which has the same name."""
         return other is None or _order(self) > _order(other)
 
-    def without_new_name(self) -> KnownAgent:
+    def as_released(self) -> KnownAgent:
         """The record as a node below `RENAMES_LEVEL` has it."""
-        return msgspec.structs.replace(self, renamed_to="")
+        return msgspec.structs.replace(self, renamed_to="", slot="")
 
 
-def _order(agent: KnownAgent) -> tuple[int, bool, bool]:
-    return agent.epoch, agent.is_gone, bool(agent.renamed_to)
+def _order(agent: KnownAgent) -> tuple[int, bool, bool, bool]:
+    return agent.epoch, agent.is_gone, bool(agent.renamed_to), bool(agent.slot)
 
 
 class RosterQuery(Query, frozen=True, tag="roster"):
-    """The agents that the agent `node` knows of, present or not. Other nodes forward the query. `gone`: agents that
-    `node` is to record as gone."""
+    """The agents that the agent `node` knows of, present or not. Other nodes forward the query. `gone`: records that
+    `node` is to keep: of agents that are gone, or that have a slot."""
 
     node: str
     gone: list[KnownAgent] = []

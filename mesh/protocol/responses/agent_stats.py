@@ -237,6 +237,7 @@ class DiskRow(TypedDict):
     read_bytes: int
     corrupt: int
     errors: int
+    is_slot: Added[bool]
 
 
 class IdleDisks(TypedDict):

@@ -7,7 +7,7 @@ import urllib.request
 import pytest
 
 import kvmesh
-from kvmesh.cli.doctor.host import check_file_system
+from kvmesh.cli.doctor.disks import check_file_system
 from kvmesh.cli.entry import main
 from kvmesh.cli.logs import JsonFormatter, TextFormatter
 from kvmesh.cli.top_tables import By, view_table
