@@ -172,7 +172,10 @@ class Disk:
 
     @property
     def is_erasing(self) -> bool:
-        """Whether the disk is still overwriting bytes of deleted chunks, or searching for them."""
+        """Whether the disk is still overwriting bytes of deleted chunks, or searching for them. A disk that hangs or is
+        out of service is not worth waiting for: it `is_away`, or another agent's."""
+        if self.health.hangs or self.is_out:
+            return False
         return self._verifying is not None or (self._opened is not None and self._opened.eraser.task is not None)
 
     @property

@@ -20,7 +20,7 @@ from typing import Final
 
 from kvmesh.disk.record import RECORD_BYTES, Consistency, Record, pack, pack_marker
 from kvmesh.disk.terms import record_of
-from kvmesh.disk.volume import Volume
+from kvmesh.disk.volume import NO_SPACE, Volume
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.retention import RetentionTable
 
@@ -186,15 +186,19 @@ class RecordWriter:
         if not errors:
             return
 
-        # On a full file system the table cannot grow. Slots beyond its end have no stale record, so they need no retry.
-        with contextlib.suppress(OSError):
-            length = self._volume.table_length()
-            for number in records:
-                if number >= length:
-                    del self._unsynced[number]
+        if errors[0].errno in NO_SPACE:
+            self._give_up_beyond_the_table(records)
 
         self.has_failed = bool(self._unsynced)
         raise errors[0]
+
+    def _give_up_beyond_the_table(self, numbers: Iterable[int]) -> None:
+        """On a full file system the table cannot grow. Beyond its end is no stale record, so no retry is needed."""
+        with contextlib.suppress(OSError):
+            length = self._volume.table_length()
+            for number in numbers:
+                if number >= length:
+                    del self._unsynced[number]
 
 
 def _adjacent(records: dict[int, bytes]) -> list[tuple[int, bytes]]:

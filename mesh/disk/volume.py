@@ -37,6 +37,7 @@ BYTES_PER_RECORD: Final = 64 * KIB
 SPARE_BYTES: Final = 256 * KIB
 """The free space that the file system must still have after the data and records, for the disk's other files."""
 ERASED_AT_ONCE_BYTES: Final = 4 * MIB
+NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class DiskInUseError(SettingsError):
@@ -55,6 +56,8 @@ class Volume:
         """Whether chunk I/O bypasses the page cache (``O_DIRECT``)."""
         self._files: list[int] = []
         self._locks_all_files = False
+        self._with_lost_writes: set[int] = set()
+        """The files that were opened anew after writes that no sync has reported as lost yet."""
         with self.explained():
             self._open()
 
@@ -198,7 +201,7 @@ class Volume:
     def sync_data(self) -> None:
         """Make the writes of chunks and zeros survive a power cut. Raises `OSError`."""
         try:
-            os.fdatasync(self._data)
+            self._sync(self._data)
         except OSError:
             # Linux keeps the pages that it could not write, as clean ones. `erase` must not take them for the disk's.
             os.posix_fadvise(self._data, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -206,7 +209,7 @@ class Volume:
 
     def sync_records(self) -> None:
         """Make the writes of records survive a power cut. Raises `OSError`; they must then be written again."""
-        os.fdatasync(self._records)
+        self._sync(self._records)
 
     def close(self) -> None:
         """Close all files, which releases the lock so that another agent can use the folder."""
@@ -284,11 +287,22 @@ class Volume:
 
     def _reopen(self, file: int, name: str, flags: int) -> None:
         """Open a file anew under the same descriptor, which other threads may be using."""
+        try:
+            os.fdatasync(file)
+        except OSError:
+            self._with_lost_writes.add(file)
+
         opened = os.open(name, flags | os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._folder)
         try:
             os.dup2(opened, file, inheritable=False)
         finally:
             os.close(opened)
+
+    def _sync(self, file: int) -> None:
+        if file in self._with_lost_writes:
+            self._with_lost_writes.remove(file)
+            raise OSError(errno.EIO, "writes were lost with the lock")
+        os.fdatasync(file)
 
     def _take_room(self, old_bytes: int) -> None:
         """Preallocate all space, so that a full file system is noticed at startup and not under load."""
@@ -366,7 +380,7 @@ def _write(file: int, offset: int, data: memoryview) -> None:
 
 def why_unusable(error: OSError, size_bytes: int) -> str:
     """What an error while opening a disk means, and what to do."""
-    if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+    if error.errno in NO_SPACE:
         return f"not enough free space for {size_bytes / GIB:.1f} GiB: use a smaller size"
     if error.errno == errno.ENOENT:
         return "no such directory: create it, or mount the disk first"

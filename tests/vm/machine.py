@@ -16,14 +16,14 @@ ROOT = Path(__file__).parents[2]
 CALL_S_MAX = 1800
 DRIVE_BYTES = 1 << 30
 
-# Most of these kernel options, and the masked systemd units below, only shorten the boot. `noapictimer` skips the APIC
-# timer's calibration, which takes minutes with QEMU's instruction-counting clock.
+# Most of these kernel options, and the masked systemd units below, only shorten the boot.
 KERNEL_OPTIONS = """
     console=ttyS0 panic=-1 mitigations=off norandmaps cryptomgr.notests init_on_alloc=0 tsc=reliable no_timer_check
-    noapictimer i8042.noaux i8042.nokbd lsm=capability
+    i8042.noaux i8042.nokbd lsm=capability
     initcall_blacklist=ftrace_check_for_weak_functions,trace_eval_init,tracer_init_tracefs
-    systemd.default_timeout_start_sec=900 systemd.unit=command.service
 """
+# `noapictimer` skips the APIC timer's calibration, which takes minutes with QEMU's instruction-counting clock.
+GUEST_OPTIONS = "noapictimer systemd.default_timeout_start_sec=900 systemd.unit=command.service"
 MASKED_UNITS = """
     ldconfig.service modprobe@.service systemd-firstboot.service systemd-hwdb-update.service
     systemd-journal-catalog-update.service systemd-random-seed.service systemd-udev-trigger.service
@@ -61,6 +61,7 @@ class Machine:
 
         shutil.copytree(ROOT / "deploy", self._share / "deploy")
         shutil.copytree(Path(__file__).with_name("guest"), self._share / "guest")
+        shutil.copy(Path(__file__).with_name("nfs_server.sh"), self._share)
         (self._share / "command").write_text("python -m guest")
         (self._share / "output").touch()
 
@@ -120,7 +121,7 @@ class Machine:
             "qemu-system-x86_64", "-nodefaults", "-no-reboot", "-nic", "none", "-display", "none",
             "-accel", "tcg,thread=single,tb-size=512", "-icount", "shift=1", "-cpu", "max,la57=off",
             "-kernel", self._image / "kernel", "-initrd", self._image / "initrd",
-            "-append", " ".join([*KERNEL_OPTIONS.split(), *masks]),
+            "-append", " ".join([*KERNEL_OPTIONS.split(), GUEST_OPTIONS, *masks]),
             "-serial", "file:console",
             "-drive", f"file={self._image}/root.img,format=raw,if=virtio,snapshot=on",
             "-drive", "file=code.img,format=raw,if=virtio",

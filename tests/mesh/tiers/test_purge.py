@@ -22,7 +22,7 @@ from kvmesh.purge import purger as node_purge
 from kvmesh.transport.errors import ProtocolError
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.tiers.purge_targets import SPACES, share
-from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.mesh.tiers.support import SPACE, Node, chain, held_up
 from tests.support import content
 from tests.support.agents import LocalAgents
 
@@ -159,6 +159,20 @@ def test_purge_is_incomplete_if_node_changes_between_steps(nodes, monkeypatch, e
     monkeypatch.setattr(purge.Purge, "_erase", change_first)
     done = a.mesh.purge(all=True)
     assert (done["complete"], [bool(node["problem"]) for node in done["nodes"]]) == (False, [False, True])
+
+
+@pytest.mark.slow  # waits for a sweep
+def test_purge_does_not_wait_for_a_disk_that_hangs_while_it_is_erased(agents, monkeypatch) -> None:
+    monkeypatch.setattr("kvmesh.disk.health.DISK_HANG_S", 0.1)
+    monkeypatch.setattr("kvmesh.tiers.held_chunks.CONFIRM_S", 0.1)
+    monkeypatch.setattr(node_purge, "SAVE_S", 0.1)
+    node = Node(agents)
+    node.put(chain(0))
+
+    with held_up("erase"):
+        [row] = node.mesh.purge(all=True, timeout_s=10)["nodes"]
+
+    assert "cannot be reached" in row["problem"]
 
 
 @pytest.mark.parametrize("by", ["label", "tenant", "salt"])

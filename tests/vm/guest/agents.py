@@ -33,8 +33,13 @@ def content(key):
 class Client:
     """An agent's client that stores and fetches test chunks. Each chunk's content is its key, repeated."""
 
-    def __init__(self, socket):
-        wait_until(lambda: self._connect(socket), "the agent listens")
+    def __init__(self, socket, *, waits=True):
+        self._socket = socket
+        if waits:
+            self.connect()
+
+    def connect(self):
+        wait_until(lambda: self._connect(self._socket), "the agent listens")
 
     def _connect(self, socket):
         with contextlib.suppress(kvmesh.AgentUnavailableError):
@@ -70,13 +75,13 @@ class Client:
 
 
 class Agent(Client):
-    def __init__(self, host, flags="--join 10.0.0.2:7951", variables=SYSTEM_VERBS, **limits):
+    def __init__(self, host, flags="--join 10.0.0.2:7951", variables=SYSTEM_VERBS, socket="sock", waits=True, **limits):
         create_hosts()
         self.host = host
         words = f"""agent --name h{host} --bind 10.0.0.{host} --key-file /home/h{host}/key --bulk clear
             --memory 64MiB --socket-group root {flags}"""
         self._process = start_kvmesh(host, words, LOGS / f"h{host}.log", variables, **limits)
-        super().__init__(f"/home/h{host}/run/sock")
+        super().__init__(f"/home/h{host}/run/{socket}", waits=waits)
 
     def fetch(self, keys, **terms):
         """Fetch chunks from a peer, then delete the local copies so that the next fetch is remote too. Return the
