@@ -250,17 +250,17 @@ test-model: $(MADE)/dev $(MADE)/package ## purge, drain and restarts against a m
 	@$(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py -k "not random_operations" $(ARGS)
 	@$(BIN)/python -m pytest --long-form -v -n 2 tests/mesh/tiers/test_cluster_model.py \
 		-k random_operations $(ARGS)
-	@$(BIN)/python -m pytest --long-form -q -n 2 tests/days/test_purged_traffic.py $(ARGS)
+	@$(BIN)/python -m pytest --long-form -q -n 2 tests/days/test_purged_traffic.py tests/sim/test_slots.py $(ARGS)
 
 test-steady: $(MADE)/dev $(MADE)/package ## full caches and rollouts against a plain LRU
 	@$(BIN)/python -m pytest --long-form -q -n 2 tests/steady $(ARGS)
 
-test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA, systemd, a power cut and NUMA, under QEMU
+test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA, systemd, a power cut, NFS and NUMA, in QEMU
 	@echo "==> test-vm: Debian's kernel under software emulation, without a NIC" >&2
 	@KVMESH_VM="$(CURDIR)/.venv/vm" $(BIN)/python -m pytest -q -s tests/vm $(ARGS)
 
 ##@ Test deployments
-.PHONY: test-install test-helm test-kubernetes test-image test-ray test-workflows
+.PHONY: test-install test-helm test-kubernetes test-pods test-image test-ray test-workflows
 
 test-install: $(MADE)/dev $(MADE)/package ## versions, upgrades and the slim install
 	@echo "==> test-install: pip installs kvmesh outside this folder" >&2
@@ -271,6 +271,12 @@ test-helm: $(MADE)/dev $(MADE)/package $(MADE)/helm ## lint and render the Helm 
 
 test-kubernetes: $(MADE)/dev $(MADE)/package $(MADE)/helm $(MADE)/kubernetes ## install the chart on a kube-apiserver
 	@PATH="$(CURDIR)/.venv/helm/bin:$(CURDIR)/.venv/kubernetes/bin:$$PATH" $(BIN)/python -m pytest -q tests/deploy/test_helm.py $(ARGS)
+
+POD_PROGRAMS := $(CURDIR)/.venv/helm/bin:$(CURDIR)/.venv/kubernetes/bin:$(CURDIR)/.venv/kubelet/bin
+test-pods: $(addprefix $(MADE)/,dev package helm kubernetes pod-images) ## the chart on real kubelets, under QEMU; run it alone
+	@echo "==> test-pods: two nodes under software emulation, in a network namespace of their own" >&2
+	@PATH="$(POD_PROGRAMS):$(CURDIR)/$(BIN):$$PATH" KVMESH_PODS="$(CURDIR)/.venv/pods" unshare --net \
+		$(BIN)/python -m pytest -v -s --exitfirst tests/pods $(ARGS)
 
 test-image: $(MADE)/dev $(MADE)/package ## build the image with buildah, and start an agent
 	@KVMESH_TEST_IMAGE=1 $(BIN)/python -m pytest -q tests/deploy/test_image.py $(ARGS)

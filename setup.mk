@@ -247,9 +247,24 @@ $(MADE)/ray: $(MADE)/venv
 	@touch .venv/ray/opentelemetry/__init__.py # otherwise the package of that name in xds-protos shadows it
 	@touch $@
 
-$(MADE)/vm: $(MADE)/venv tests/vm/build.sh deploy/requirements-slim.txt constraints.txt
+$(MADE)/vm: $(MADE)/venv tests/vm/build.sh tests/vm/debian.sh deploy/requirements-slim.txt constraints.txt
 	@echo "==> set-up: the image of a virtual machine (1 GB, a few minutes)" >&2
 	@tests/vm/build.sh .venv/vm $(BIN)/python '$(NIXL)' >&2
+	@touch $@
+
+$(MADE)/kubelet: $(MADE)/venv
+	@$(call conda-create,kubelet,kubernetes-node=1.34 coredns)
+	@touch $@
+
+$(MADE)/pod-node: $(MADE)/kubelet tests/pods/build.sh tests/vm/debian.sh
+	@echo "==> set-up: the image of a Kubernetes node, and that of the last release (4 GB, a few minutes)" >&2
+	@tests/pods/build.sh node .venv/pods .venv/kubelet/bin >&2
+	@touch $@
+
+IMAGE_SOURCES = $(wildcard $(shell git ls-files mesh discovery transport deploy/Containerfile deploy/*.txt 2>/dev/null))
+$(MADE)/pod-images: $(MADE)/pod-node $(IMAGE_SOURCES)
+	@echo "==> set-up: the image of the working tree" >&2
+	@tests/pods/build.sh images .venv/pods >&2
 	@touch $@
 
 # The stamp holds the commit, which is a part of the version.

@@ -65,13 +65,19 @@ spec:
       initContainers:
         - name: socket-folder # Kubernetes creates host directories owned by root
           image: "kvmesh"
-          command: [install, --directory, --owner=7950, --group=7950, --mode=750, /run/kvmesh]
+          command:
+            - sh
+            - -ec
+            - |
+              install --directory --group=7950 --mode=1770 /mnt/engine-state
+              install --directory --owner=7950 --group=7950 --mode=750 /run/kvmesh
           securityContext:
             runAsNonRoot: false
             runAsUser: 0
             capabilities: {drop: [ALL], add: [CHOWN, FOWNER]}
           volumeMounts:
             - {name: socket, mountPath: /run/kvmesh}
+            - {name: engine-state, mountPath: /mnt/engine-state}
       containers:
         - name: agent
           image: "kvmesh"
@@ -115,6 +121,8 @@ spec:
       volumes:
         - name: socket # engines mount it, too
           hostPath: {path: /run/kvmesh, type: DirectoryOrCreate}
+        - name: engine-state # only to let engines of any user write there
+          hostPath: {path: /var/lib/kvmesh-engines/state, type: DirectoryOrCreate}
         - name: key
           secret: {secretName: "kvmesh", defaultMode: 0440}
         - name: state

@@ -71,6 +71,7 @@ PARTS = {
     "soak": Part("soak"),
     "fuzz": Part("fuzz-parsers"),
     "kubernetes": Part("test-kubernetes", is_weekly=True),
+    "pods": Part("test-pods", is_weekly=True),
     "image": Part("test-image", is_weekly=True),
     "ray": Part("test-ray", is_weekly=True),
     "vm": Part("test-vm", is_weekly=True),

@@ -10,16 +10,21 @@ serviceAccountName: "" # an existing one for all pods, such as one with an SCC o
 # The gossip address of a mesh to join. Default: this release's own.
 join: ""
 logFormat: text # or json
+probeTimeoutSeconds: 5 # of the liveness and readiness probes; raise it on nodes that stall
 
 agent:
   enabled: true
   # The host memory cache: twice the KV cache of the node's GPUs. 64 suits one GPU of 48 GB; take 128 for each of 80 GB.
-  memoryGiB: 64 # the pod gets 4 GiB more, and 1 for each 128
+  memoryGiB: 64 # the pod gets 4 GiB more, 1 for each 128, and 1 for each 1024 of its disks
+  extraMemoryGiB: 0 # for the pod beyond that, such as for a larger --map-entries
   hugePages: false # take it from the node's huge pages
   hugePageSize: 2Mi # must be the nodes' default, Hugepagesize in /proc/meminfo: 512Mi on Arm with pages of 64 KiB
   # Directories on the nodes' own drives, such as {path: /mnt/nvme/kvmesh, sizeGiB: 800}. They are given to user 7950.
   disks: []
   ephemeralDisks: false # true if those drives go away with their node: a stopping agent then drains to its peers
+  # Instead of disks: an existing ReadWriteMany claim, such as {claimName: kv-cache, sizeGiB: 2000}. Each agent takes a
+  # slot of that size there, which a later agent takes over. User 7950 must be able to write to the volume.
+  sharedDisk: {}
   # A stopping agent writes its cache to its disks, or without one to its peers. The time that it gets follows from this.
   flushMiBPerSecond: 500
   rdma:
@@ -49,6 +54,7 @@ cacheNode:
   memoryGiB: 256
   disks: []
   ephemeralDisks: false
+  sharedDisk: {}
   # Instead of disks: persistent volumes, such as {sizeGiB: 2000, storageClassName: gp3}. The cache nodes then run as a
   # StatefulSet of `replicas` pods, whose cache outlives their nodes.
   volumeClaims: []

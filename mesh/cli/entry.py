@@ -20,6 +20,7 @@ from kvmesh.cli.output import ERROR, printable
 from kvmesh.transport.errors import KVMeshError
 
 INTERRUPTED = 128 + signal.SIGINT
+TERMINATED = 128 + signal.SIGTERM
 PIPE_CLOSED = 128 + signal.SIGPIPE
 HELP_COLUMNS_MAX = 120
 """The maximum width of help output, in terminal columns."""
@@ -28,6 +29,10 @@ HELP_COLUMNS_MAX = 120
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command (default: the process's own arguments) and return its exit code."""
     given = list(sys.argv[1:] if arguments is None else arguments)
+    if os.getpid() == 1:
+        # Linux drops the signals that a container's first process does not handle. A pod that is deleted while it
+        # starts would run on for its whole grace period.
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(TERMINATED))
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # names may have characters that the locale cannot encode
 

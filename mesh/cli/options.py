@@ -7,6 +7,7 @@ Commands connect only through `open_cluster_client` and `open_mesh`, so tests ca
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass
 from inspect import Parameter, Signature, signature
@@ -17,8 +18,8 @@ import typer
 
 from kvmesh.cli.files import chain_of_tokens, read_chain, read_tokens
 from kvmesh.cli.output import print_note
-from kvmesh.settings import parse_address
-from kvmesh.transport.errors import SettingsError
+from kvmesh.settings import MESH_PORT_DEFAULT, parse_address, parse_port
+from kvmesh.transport.errors import AgentUnavailableError, SettingsError
 
 if TYPE_CHECKING:
     from kvmesh.client.cluster import ClusterClient
@@ -113,7 +114,7 @@ def is_given(context: typer.Context, name: str) -> bool:
 
 
 def open_cluster_client(agent: Path | None, controller: str | None, key_file: Path | None = None) -> ClusterClient:
-    """Connect to the given agent or controller. By default, try this host's agent, then this host's controller."""
+    """Connect to the given agent or controller. By default, try this host's agent, then its other node."""
     if agent is not None and controller is not None:
         raise SettingsError("--agent and --controller exclude each other: pass only one")
     if controller is not None:
@@ -122,7 +123,34 @@ def open_cluster_client(agent: Path | None, controller: str | None, key_file: Pa
     from kvmesh.client import controller_client
 
     socket = None if agent is None else str(agent)
-    return controller_client.open_cluster_client(socket, controller, key_file)
+    try:
+        return controller_client.open_cluster_client(socket, controller, key_file)
+    except controller_client.WrongKeyError:
+        raise
+    except AgentUnavailableError as error:
+        if agent is not None or controller is not None:
+            raise
+        return _open_own_node(key_file, error)
+
+
+def _open_own_node(key_file: Path | None, no_agent: AgentUnavailableError) -> ClusterClient:
+    """In the container of a router or a controller, the environment has that node's address."""
+    from kvmesh.client.controller_client import ControllerClient, WrongKeyError
+    from kvmesh.node.addresses import bind_address, reachable_address
+
+    if "--controller" not in str(no_agent):
+        no_agent = AgentUnavailableError(f"{no_agent}. To query another node, pass --controller HOST:PORT")
+    if "KVMESH_BIND" not in os.environ:
+        raise no_agent from None
+
+    port = parse_port(os.environ.get("KVMESH_MESH_PORT", str(MESH_PORT_DEFAULT)))
+    client = ControllerClient(reachable_address(bind_address(os.environ["KVMESH_BIND"]), port), key_file)
+    try:
+        client.nodes()
+    except AgentUnavailableError as error:
+        client.close()
+        raise (error if isinstance(error, WrongKeyError) else no_agent) from None
+    return client
 
 
 def open_mesh(agent: Path | None) -> Mesh:

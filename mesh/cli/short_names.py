@@ -15,15 +15,19 @@ DROPPED_CELLS_MIN: Final = 4
 
 _WORD: Final = re.compile(r"[^\s,()]+")
 _HOST: Final = re.compile(r"([\w-]+)(?:\.[\w-]+)*\.[a-z]+(:\d+)?")
+_POD_WITH_ROLE: Final = re.compile(r"([\w-]+-(controller|router)-[\w-]+)-\2")
 _HUB_MODEL: Final = re.compile(r"(?:/?[\w.-]+/)+([\w.-]+)")
 
 
 def without_qualifiers(texts: Collection[str]) -> dict[str, str]:
-    """Each text without the domains of its host names, and without the organizations or folders of its models."""
+    """Each text without the domains of its host names, the roles that its pod names repeat, and the organizations or
+    folders of its models."""
 
     def unqualified(word: str) -> str:
         if host := _HOST.fullmatch(word):
             return host[1] + (host[2] or "")
+        if pod := _POD_WITH_ROLE.fullmatch(word):
+            return pod[1]
         return model[1] if (model := _HUB_MODEL.fullmatch(word)) else word
 
     return _replaced(texts, {word: unqualified(word) for word in _words(texts)})

@@ -160,3 +160,10 @@ def _addresses(interface: Iterable[Any], *, is_v6: bool) -> list[str]:
 def join_host_port(host: str, port: int | str) -> str:
     """HOST:PORT, as in a URL."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def reachable_address(host: str, port: int) -> str:
+    """Where a program on this host reaches a node that has bound this IP address and port."""
+    if ip_address(host).is_unspecified:
+        host = "::1" if ":" in host else "127.0.0.1"
+    return join_host_port(host, port)

@@ -151,7 +151,7 @@ def test_chart_values_propagate_to_process_settings_and_manifests(monkeypatch):
     assert (router.access_log, router.max_wait_s, controller.map_entries) == (True, 5, 25_000_000)
     assert 1024 * 1024 / 500 < agent.shutdown_s < pods["kvmesh-agent"]["terminationGracePeriodSeconds"] - 30
     limits = pods["kvmesh-agent"]["containers"][0]["resources"]["limits"]
-    assert limits == {"memory": "4Gi", "hugepages-2Mi": "1024Gi", "rdma/hca": 1}
+    assert limits == {"memory": "1957Gi", "hugepages-2Mi": "1024Gi", "rdma/hca": 1}
     assert [spec["securityContext"].get("seLinuxOptions") for spec in pods.values()] == [{"type": "spc_t"}, None, None]
     assert pods["kvmesh-agent"]["containers"][0]["securityContext"]["capabilities"] == {"drop": ["ALL"]}
     assert found["PrometheusRule", "kvmesh"]["spec"] == yaml.safe_load((DEPLOY / "alerts.yaml").read_text())
@@ -331,8 +331,46 @@ def test_cache_nodes_with_volume_claims_are_a_stateful_set():
 def test_cache_node_with_host_disks_gets_them_from_an_init_container():
     found = rendered({"cacheNode": {"enabled": True, "disks": DURABLE["agent"]["disks"]}})
     (init,) = found["DaemonSet", "kvmesh-cache"]["spec"]["template"]["spec"]["initContainers"]
-    assert init["command"][-1] == "/mnt/disk0"
+    assert init["command"][-1].endswith(" /mnt/disk0\n")
     assert ("PodDisruptionBudget", "kvmesh-cache") not in found
+
+
+def test_shared_disk_is_a_slot_on_a_claim_that_the_init_container_leaves_alone(monkeypatch):
+    found = rendered({"agent": {"sharedDisk": {"claimName": "kv", "sizeGiB": 2000}}, "cacheNode": {"enabled": True}})
+    pod = found["DaemonSet", "kvmesh-agent"]["spec"]["template"]["spec"]
+
+    assert settings(monkeypatch, pod).disks == ("/mnt/shared/{slot}:2000GiB",)
+    assert {"name": "shared-disk", "persistentVolumeClaim": {"claimName": "kv"}} in pod["volumes"]
+    assert "shared" not in json.dumps([pod["initContainers"], found["DaemonSet", "kvmesh-cache"]])
+
+
+@pytest.mark.parametrize(
+    ("agent", "said"),
+    [
+        ({"sharedDisk": {"claimName": "kv"}}, "sizeGiB"),
+        ({"sharedDisk": {"claimName": "kv", "sizeGiB": 1}, "ephemeralDisks": True}, "excludes"),
+        ({"sharedDisk": {"claimName": "kv", "sizeGiB": 1}, "disks": DURABLE["agent"]["disks"]}, "excludes"),
+    ],
+)
+def test_shared_disk_that_cannot_work_is_refused(agent, said):
+    given = json.dumps({"agent": agent})
+    assert said in run("helm", "template", "kvmesh", CHART, "--values", "-", given=given, check=False).stderr
+
+
+@pytest.mark.parametrize(
+    ("agent", "limit"),
+    [
+        ({}, "133Gi"),
+        ({"extraMemoryGiB": None}, "133Gi"),
+        ({"extraMemoryGiB": 3}, "136Gi"),
+        ({"disks": [{"path": f"/mnt/{name}/kv", "sizeGiB": 3725} for name in "ab"]}, "140Gi"),
+        ({"sharedDisk": {"claimName": "kv", "sizeGiB": 7450}, "hugePages": True}, "11Gi"),
+    ],
+)
+def test_memory_limit_allows_for_disks_and_can_be_raised(agent, limit):
+    found = rendered({"agent": {"memoryGiB": 128} | agent})
+    [container] = found["DaemonSet", "kvmesh-agent"]["spec"]["template"]["spec"]["containers"]
+    assert container["resources"]["limits"]["memory"] == container["resources"]["requests"]["memory"] == limit
 
 
 def test_all_pods_get_the_service_account():

@@ -15,7 +15,7 @@ SUITE_SETTINGS = frozenset(
     f"KVMESH_{name}"
     for name in (
         "ANSWERS_RUNS", "CACHE", "CLIENTS", "CUDA", "PLAIN", "RAY", "RELEASES", "TEST_IMAGE", "TEST_INSTALL", "VLLM",
-        "VM",
+        "VM", "PODS",
     )
 )  # fmt: skip
 """The ``KVMESH_*`` variables by which the Makefile or a developer directs the tests. All others are removed."""

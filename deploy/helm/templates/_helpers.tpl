@@ -89,6 +89,9 @@ securityContext:
   runAsUser: 7950
   runAsGroup: 7950
   fsGroup: 7950 # to read the cluster key
+  {{- if .sharedDisk }}
+  fsGroupChangePolicy: OnRootMismatch # otherwise each start would change the files of all agents
+  {{- end }}
   seccompProfile: {type: RuntimeDefault}
   {{- with .seLinuxOptions }}
   seLinuxOptions: {{ toJson . }}
@@ -124,11 +127,11 @@ startupProbe: # huge pages are allocated before an agent listens
   failureThreshold: 300
 livenessProbe:
   httpGet: {path: /healthz, port: http}
-  timeoutSeconds: 5
+  timeoutSeconds: {{ int (.Values.probeTimeoutSeconds | default 5) }}
   failureThreshold: 6
 readinessProbe: # a rollout continues once the new pod has synced the cluster index
   httpGet: {path: /readyz, port: http}
-  timeoutSeconds: 5
+  timeoutSeconds: {{ int (.Values.probeTimeoutSeconds | default 5) }}
 {{- end }}
 
 {{- define "kvmesh.containerSecurity" -}}

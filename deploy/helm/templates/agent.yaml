@@ -4,7 +4,7 @@
 {{- include "kvmesh.agents" (list . "agent") }}
 {{- if (.Values.cacheNode | default dict).enabled }}
 {{- /* A cache node has the agents' values, except those that cacheNode sets. */}}
-{{- $own := deepCopy .Values.agent }}
+{{- $own := omit (deepCopy .Values.agent) "sharedDisk" }}
 {{- range $key, $value := .Values.cacheNode }}{{ $_ := set $own $key $value }}{{ end }}
 {{- $values := merge (dict "agent" $own "cache" $own) (omit .Values "agent") }}
 ---
@@ -22,9 +22,17 @@
 {{- $claims := ternary ($agent.volumeClaims | default list) list $isCache }}
 {{- if and $claims $agent.disks }}{{ fail "cacheNode: set disks or volumeClaims, not both" }}{{ end }}
 {{- $mounts := $claims | default $agent.disks }}
+{{- $shared := $agent.sharedDisk | default dict }}
+{{- if and $shared (or $mounts $agent.ephemeralDisks) }}
+{{- fail "sharedDisk excludes disks, volumeClaims and ephemeralDisks" }}
+{{- end }}
+{{- $diskSize := int ($shared.sizeGiB | default 0) }}
+{{- range $mounts }}{{ $diskSize = add $diskSize (int .sizeGiB) }}{{ end }}
 {{- $memory := int $agent.memoryGiB }}
 {{- /* The kernel's index of the cache's pages, and the page tables of those who map it, take up to 1/128 of it. */}}
 {{- $podMemory := ternary 4 (add $memory 4 (div $memory 128)) $agent.hugePages }}
+{{- /* A chunk on disk takes 750 bytes of memory, and SGLang's chunks may be as small as 1 MiB. */}}
+{{- $podMemory = add $podMemory (div $diskSize 1024) (int ($agent.extraMemoryGiB | default 0)) }}
 apiVersion: apps/v1
 kind: {{ if $claims }}StatefulSet{{ else }}DaemonSet{{ end }}
 metadata:
@@ -67,7 +75,7 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      {{- include "kvmesh.podSecurity" (merge (dict "seLinuxOptions" $agent.seLinuxOptions) .) | nindent 6 }}
+      {{- include "kvmesh.podSecurity" (merge (dict "seLinuxOptions" $agent.seLinuxOptions "sharedDisk" $shared) .) | nindent 6 }}
       {{- if or (not $isCache) $agent.disks }}{{/* fsGroup covers all volumes but those of the host */}}
       initContainers:
         - name: socket-folder # Kubernetes creates host directories owned by root
@@ -75,14 +83,24 @@ spec:
           {{- with .Values.imagePullPolicy }}
           imagePullPolicy: {{ . }}
           {{- end }}
-          command: [install, --directory, --owner=7950, --group=7950, --mode=750, /run/kvmesh
-            {{- range $index, $_ := $mounts }}, /mnt/disk{{ $index }}{{ end }}]
+          command:
+            - sh
+            - -ec
+            - |
+              {{- if not $isCache }}
+              install --directory --group=7950 --mode=1770 /mnt/engine-state
+              {{- end }}
+              install --directory --owner=7950 --group=7950 --mode=750 /run/kvmesh
+              {{- range $index, $_ := $mounts }} /mnt/disk{{ $index }}{{ end }}
           securityContext:
             runAsNonRoot: false
             runAsUser: 0
             capabilities: {drop: [ALL], add: [CHOWN, FOWNER]}
           volumeMounts:
             - {name: socket, mountPath: /run/kvmesh}
+            {{- if not $isCache }}
+            - {name: engine-state, mountPath: /mnt/engine-state}
+            {{- end }}
             {{- range $index, $_ := $mounts }}
             - {name: disk{{ $index }}, mountPath: /mnt/disk{{ $index }}}
             {{- end }}
@@ -103,6 +121,9 @@ spec:
             {{- end }}
             {{- range $index, $claim := $claims }}
             - --disk=/mnt/disk{{ $index }}:{{ div (mul (int $claim.sizeGiB) 1024 9) 10 }}MiB # the rest is for the file system
+            {{- end }}
+            {{- with $shared }}
+            - --disk=/mnt/shared/{slot}:{{ int .sizeGiB }}GiB
             {{- end }}
             {{- if and $agent.ephemeralDisks (not $claims) }}
             - --ephemeral-disks
@@ -151,12 +172,21 @@ spec:
             {{- range $index, $_ := $mounts }}
             - {name: disk{{ $index }}, mountPath: /mnt/disk{{ $index }}}
             {{- end }}
+            {{- if $shared }}
+            - {name: shared-disk, mountPath: /mnt/shared}
+            {{- end }}
       volumes:
         {{- if $isCache }}
         - {name: socket, emptyDir: {}}
         {{- else }}
         - name: socket # engines mount it, too
           hostPath: {path: /run/{{ $name }}, type: DirectoryOrCreate}
+        - name: engine-state # only to let engines of any user write there
+          hostPath: {path: /var/lib/{{ $name }}-engines/state, type: DirectoryOrCreate}
+        {{- end }}
+        {{- with $shared }}
+        - name: shared-disk
+          persistentVolumeClaim: {claimName: {{ quote .claimName }}}
         {{- end }}
         {{- include "kvmesh.volumes" . | nindent 8 }}
         {{- include "kvmesh.items" .Values.agent.extraVolumes | indent 8 }}

@@ -31,6 +31,11 @@ def version_of(package: str) -> str | None:
         return None
 
 
+def is_slim(version_of: VersionOf) -> bool:
+    """Whether this is the install without torch, as in the image. No engine runs in it."""
+    return version_of("torch") is None
+
+
 def check_python(running: Sequence[int]) -> Finding:
     """Whether Python is new enough."""
     text = ".".join(map(str, running))
@@ -46,6 +51,8 @@ def check_package(name: str, oldest: str, needed: bool, version_of: VersionOf) -
     if installed is None:
         if needed:
             return Finding(name, "problem", "not installed", install)
+        if is_slim(version_of):
+            return Finding(name, "note", "not in the slim install", "only engines need it, in their own environment")
         return Finding(name, "note", "not installed", f"only for engines: {install}")
 
     if _numbers(installed) < _numbers(oldest):

@@ -309,3 +309,11 @@ def test_doctor_checks_have_unique_names_and_find_no_problem_on_this_host(tmp_pa
     findings = checks.examine(tmp_path / "agent.sock", "127.0.0.1", 0, 0, 1 << 20, refuse(AssertionError()))
     assert len({finding.name for finding in findings}) == len(findings)
     assert [finding for finding in findings if finding.status == "problem"] == []
+
+
+def test_slim_install_gets_no_advice_that_is_meant_for_engines():
+    findings = [software.check_package(name, "1", False, lambda _: None) for name in ("torch", "transformers")]
+    findings.append(host.check_dev_shm(64 << 20, has_engines=False))
+    assert not any("pip" in finding.advice or "Docker" in finding.advice for finding in findings)
+
+    assert "pip install" in software.check_package("transformers", "1", False, {"torch": "2.13"}.get).advice
