@@ -5,8 +5,8 @@ python -m benchmarks --json                      one JSON document with all resu
 python -m benchmarks --markdown [--from FILE]    the table of benchmarks/README.md, from a run or a saved document
 python -m benchmarks --write benchmarks/README.md [--from FILE]      replace the table in that page
 
-The other benchmarks, such as `benchmarks.serving` (``make bench-serving``), `benchmarks.cluster.pooling` and
-`benchmarks.storage.cache_node`, take too long or need a GPU or a trace. Run them by their module names.
+The other benchmarks, such as `benchmarks.serving` (``make bench-serving``), take too long or need a GPU or a trace. Run
+them by their module names.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Cluster-wide benchmarks: memory pooling, the index of chunk locations, and the cost of monitoring."""
+"""Cluster-wide benchmarks: the index of chunk locations, and the cost of monitoring."""

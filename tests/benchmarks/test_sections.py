@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +9,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.cluster import pooling
 from benchmarks.engines import crossover, encoder, gpu, state_splice
 from benchmarks.storage import disk, keys, local
 from benchmarks.support.figures import Figure, Section, Skip
@@ -217,29 +215,6 @@ def test_crossover_is_prompt_length_from_which_fetch_always_beats_prefill() -> N
     assert (rows[-1].value, rows[-1].unit) == (48, "tokens")
     never = crossover.figures_of("a link", [(16, 3.0, 2.0)], space)[-1]
     assert never == Figure("over a link fetching wins from", None, "tokens", skipped=never.skipped)
-
-
-@pytest.mark.long
-def test_cluster_benchmarks_run_at_small_scale(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    rows = [
-        {"timestamp": 1000 * at, "input_length": 2048, "output_length": 1, "hash_ids": [1, at]} for at in range(2, 9)
-    ]
-    (tmp_path / "trace").write_text("\n".join(map(json.dumps, rows)))
-    monkeypatch.setenv("KVMESH_TRACE", str(tmp_path / "trace"))
-    monkeypatch.delenv("KVMESH_BASELINE", raising=False)
-    assert pooling.replayed(1)[1].ratio == 1
-    assert pooling.drain(1, count=8, chunk_bytes=256 << 10)[0].value > 0
-    assert pooling.join(1, peers=5, stock=10_000)[1].value == 20
-    assert pooling.journals(1, peers=4, seconds=1)[1].value > 0
-
-
-@pytest.mark.cluster
-def test_the_tenant_benchmarks_run_at_small_scale(monkeypatch):
-    for name, value in {"NAMESPACES": 160, "SALTS": 100, "POLL_S": 0.2, "NEW_SALTS": 3, "REQUESTS": 2000}.items():
-        monkeypatch.setattr(f"benchmarks.cluster.tenants.{name}", value)
-    cpu, stall, provenance = pooling.tenants(1)
-    assert (cpu.value > 0, stall.value > 0, provenance.ratio) == (True, True, 1)
-    assert pooling.tenant_hits(1)[0].value > 10
 
 
 @pytest.mark.long  # compiles and starts a release beside this tree
