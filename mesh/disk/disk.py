@@ -40,6 +40,7 @@ from kvmesh.protocol.responses.agent_stats import DiskRow
 from kvmesh.settings import has_slots
 from kvmesh.store.chunk import Chunk, ReserveRefusal
 from kvmesh.store.eviction import Eviction
+from kvmesh.store.places import Position
 from kvmesh.store.quotas import TenantShares
 from kvmesh.store.retention import RetentionTable
 from kvmesh.store.store import KEEP_SHARE_DEFAULT, Store
@@ -565,16 +566,14 @@ class Disk:
         is_retained = chunk.key in self._retention.pinned or chunk.key in self._retention.kept
         places.add(chunk.place)
         self.index.order.used_at(chunk.parent, chunk.used_s)
-        offset = self.index.reserve(
+        offset = self.index.reserve_copy(
             self,
             chunk.key,
             chunk.space_id,
             chunk.size_bytes,
             parent=chunk.parent,
-            speculative=True,
             evicts_kept=is_retained,
-            place=chunk.place,
-            places=places,
+            position=Position(chunk.place, places),
         )
 
         if offset == ReserveRefusal.FULL and not self._has_refused:

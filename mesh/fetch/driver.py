@@ -295,13 +295,12 @@ class FetchDriver:
         else:
             whole = self._keys[index]
 
-        return self._reads.store.reserve(
+        return self._reads.store.reserve_copy(
             read,
             self._flights[index].key,
             request.space_id,
             request.size_bytes,
             parent=parent,
-            speculative=True,
             is_transient=request.is_transient,
             evicts_kept=request.evicts_kept,
             whole=whole,

@@ -260,7 +260,7 @@ class LinkProbe:
             for number, offer in enumerate(offers):
                 for key, size in offer.chunks:
                     scratch_key = b"probe %d " % number + key  # peers may name the same chunk
-                    offset = store.reserve(self, scratch_key, b"", size, speculative=True, evicts_kept=False)
+                    offset = store.reserve_copy(self, scratch_key, b"", size, evicts_kept=False)
                     if offset < 0:
                         return None
                     wants[number].append(Want(key, self._arena.view(offset, size)))

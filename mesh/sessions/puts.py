@@ -13,6 +13,7 @@ from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_checksums, unpack_keys
 from kvmesh.routing.engine_loads import ProcessId
 from kvmesh.sessions.context import AgentContext
+from kvmesh.store.places import Position
 from kvmesh.transport.errors import ProtocolError
 
 
@@ -59,7 +60,7 @@ class SessionPuts:
         offsets = []
         for key, parent, place in zip(keys, parents, key_places, strict=False):
             prefix_places.add(place)
-            offsets.append(reserve(key, parent=parent, place=place, places=prefix_places))
+            offsets.append(reserve(key, parent=parent, position=Position(place, prefix_places)))
 
         self._held.label(keys, request.label)
         return offsets
@@ -92,4 +93,4 @@ class SessionPuts:
             return None
 
         self._store.add_owner(owner)
-        return self._store.reserve(owner, b"scratch", b"", size_bytes, speculative=True)
+        return self._store.reserve_copy(owner, b"scratch", b"", size_bytes)

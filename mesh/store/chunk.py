@@ -83,6 +83,7 @@ class Reservation:
 
     chunk: Chunk
     is_speculative: bool
+    """It was made by `Store.reserve_copy`, so others may write the same chunk."""
     prefix_end: bytes
     """The key of the chunk's nearest ancestor that was held at the time of the reservation. That ancestor must not be
     evicted to make room for its own descendants."""

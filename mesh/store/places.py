@@ -8,13 +8,25 @@ prompt's length. So the set is built once, and passed on from each chunk to the 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
 
 CHAINS_MAX: Final = 128
 """The maximum number of chains whose sets are cached: 16 concurrent saves at TP 8. A set that is dropped is rebuilt."""
+
+
+class Position(NamedTuple):
+    """Where a new chunk is in its prompt."""
+
+    place: int
+    """See `Chunk.place`."""
+    prefix_places: Collection[int]
+    """The position ids up to it, as far as the held chunks of its own chain may not show them."""
+
+
+UNKNOWN_POSITION: Final = Position(0, ())
 
 
 class PrefixPlaces:

@@ -34,7 +34,7 @@ from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import ExtentAllocator, page_aligned
 from kvmesh.store.keeps import KeptChunks
 from kvmesh.store.pins import PinnedChunks
-from kvmesh.store.places import PrefixPlaces
+from kvmesh.store.places import UNKNOWN_POSITION, Position, PrefixPlaces
 from kvmesh.store.retention import RetentionTable, later
 from kvmesh.store.room import RoomMaker, RoomRequest
 from kvmesh.transport.bounded import BoundedDict
@@ -50,6 +50,7 @@ one must be refused too."""
 PINS_CHECKED_MAX: Final = 4096
 """Before evicting, a disk checks that the new chunk fits between its pinned chunks. Above this many pinned chunks, the
 check is skipped."""
+NO_OFFSET: Final = -1
 
 Owner = Hashable
 
@@ -101,7 +102,7 @@ class Store:
         self._slices: dict[bytes, set[bytes]] = {}  # the keys of held slices, by the key of their whole chunk
 
         self._reserved: dict[tuple[bytes, Owner], Reservation] = {}
-        self._writers: dict[bytes, Reservation] = {}  # the non-speculative reservations: one for each key
+        self._writers: dict[bytes, Reservation] = {}  # the reservations of puts: one for each key
         self._refused: BoundedDict[bytes, None] = BoundedDict(REFUSED_REMEMBERED_MAX)
         """The keys of chunks that were refused for lack of room, the newest last. Their children are refused too."""
         self._quarantined: deque[Chunk] = deque()
@@ -152,65 +153,73 @@ class Store:
         size_bytes: int,
         *,
         parent: bytes = b"",
+        position: Position = UNKNOWN_POSITION,
         pinned: bool = False,
         expires_s: float | None = None,
-        speculative: bool = False,
-        whole: bytes = b"",
-        is_transient: bool = False,
-        evicts_kept: bool = True,
         now: float = 0.0,
-        place: int = 0,
-        places: Collection[int] = (),
     ) -> int:
-        """The offset of an extent that `owner` may write, or a `ReserveRefusal`. Evicts other chunks if necessary.
+        """For a put: the offset of an extent that only `owner` writes, or a `ReserveRefusal`. Evicts what it must::
 
-        - `parent`: the previous key in the chain.
-        - `pinned`, `expires_s`: how long the chunk is kept. They also apply if the chunk is held already, or if another
-          owner is writing it.
-        - `speculative`: the write sets no pin or expiry, and others may write the same chunk concurrently; the first
-          commit wins. A fetch reserves in this way: it may fail, so it must not block other writers.
-        - `whole`, `is_transient`, `place`: see `Chunk`. Chunks that share a position id (`place`) with the new chunk's
-          prefix are not evicted for it.
-        - `places`: further position ids of that prefix, which the held chunks of its own chain may not show.
-        - `evicts_kept`: if false, the reservation is refused rather than evict a retained chunk.
+            held                 reserved    new
+            [ A ]-[ B ]-[ C ]----[ D ]-------[ E ]      the chain of `key`; `parent` is D
+            [ a ]-[ b ]-[ c ]-[ d ]-[ e ]-[ f ]         the same prompt in another shard or layer type
+
+        No chunk up to E is evicted for it: neither its ancestors, nor a to e, which `position` identifies. `pinned` and
+        `expires_s` also apply if the chunk is held already, or if another owner is writing it.
         """
-        if place:
-            self._places.extend(parent, key, place)
-        if self.retention.expiring:
-            self.retention.expire([whole or key], now)
-        if not speculative and self.retention.holds(key):
+        self._before_reserving(key, key, parent, position, now)
+        if self.retention.holds(key):
             self.retention.prolong([key], pinned=pinned, expires_s=expires_s)
         if key in self._chunks:
             return ReserveRefusal.EXISTS
 
-        if not speculative and key in self._writers:
-            writing = self._writers[key]
+        if writing := self._writers.get(key):
             writing.pinned |= pinned
             writing.expires_s = later(writing.expires_s, expires_s)
             return ReserveRefusal.BUSY
         if (key, owner) in self._reserved:
             return ReserveRefusal.BUSY
+        if self.is_draining:
+            return self._refuse(key, is_transient=False)
 
-        if owner not in self._owners or (self.is_draining and not speculative):
-            return self._refuse(key, is_transient=is_transient)
-
-        prefix_end = b"" if is_transient else self._held_prefix_end(owner, parent)
-        offset = self.extents.allocate(size_bytes)
-        if offset is None:
-            offset = self._make_room(key, size_bytes, prefix_end, place, places, evicts_kept=evicts_kept)
-        if offset is None:
-            return self._refuse(key, is_transient=is_transient)
-
-        chunk = Chunk(
-            key, space_id, offset, size_bytes, parent=parent, whole=whole, place=place, is_transient=is_transient
-        )
-        reservation = Reservation(chunk, speculative, prefix_end, pinned, expires_s)
-        self._reserved[key, owner] = reservation
-        self._owners[owner].reserved.add(key)
-        self._refused.pop(key, None)
-        if not speculative:
+        chunk = Chunk(key, space_id, NO_OFFSET, size_bytes, parent=parent, place=position.place)
+        reservation = Reservation(chunk, False, self._held_prefix_end(owner, parent), pinned, expires_s)
+        offset = self._allocate(owner, reservation, position, evicts_kept=True)
+        if offset >= 0:
             self._writers[key] = reservation
         return offset
+
+    def reserve_copy(
+        self,
+        owner: Owner,
+        key: bytes,
+        space_id: bytes,
+        size_bytes: int,
+        *,
+        parent: bytes = b"",
+        position: Position = UNKNOWN_POSITION,
+        whole: bytes = b"",
+        is_transient: bool = False,
+        evicts_kept: bool = True,
+        now: float = 0.0,
+    ) -> int:
+        """As `reserve`, for a copy from a peer or another tier. That may fail, so it must not block other writers: they
+        may write the same chunk meanwhile, and the first commit wins. It sets no pin or expiry.
+
+        `whole`, `is_transient`: see `Chunk`. `evicts_kept`: if false, it is refused rather than evict a retained chunk.
+        """
+        self._before_reserving(key, whole or key, parent, position, now)
+        if key in self._chunks:
+            return ReserveRefusal.EXISTS
+        if (key, owner) in self._reserved:
+            return ReserveRefusal.BUSY
+
+        chunk = Chunk(
+            key, space_id, NO_OFFSET, size_bytes, parent=parent, whole=whole, place=position.place,
+            is_transient=is_transient,
+        )  # fmt: skip
+        prefix_end = b"" if is_transient else self._held_prefix_end(owner, parent)
+        return self._allocate(owner, Reservation(chunk, True, prefix_end), position, evicts_kept=evicts_kept)
 
     def commit(
         self, owner: Owner, key: bytes, checksum: int, made_s: float = 0.0, maker: str = "", used_s: float = 0.0
@@ -267,7 +276,7 @@ class Store:
         if chunk is None or owner not in self._owners:
             return None
 
-        leases = self._counted(owner)
+        leases = self._settle_leases(owner)
         _, count = leases.get(chunk.offset, (chunk, 0))
         leases[chunk.offset] = (chunk, count + 1)
 
@@ -305,7 +314,7 @@ class Store:
 
     def release(self, owner: Owner, chunk: Chunk) -> bool:
         """Release one lease on `chunk`. Returns False if `owner` has none."""
-        leases = self._counted(owner)
+        leases = self._settle_leases(owner)
         leased_chunk, count = leases.get(chunk.offset, (None, 0))
         if leased_chunk is not chunk:
             return False
@@ -319,7 +328,7 @@ class Store:
 
     def leased(self, owner: Owner, offset: int) -> Chunk | None:
         """The chunk at `offset`, if `owner` has a lease of it."""
-        chunk, _ = self._counted(owner).get(offset, (None, 0))
+        chunk, _ = self._settle_leases(owner).get(offset, (None, 0))
         return chunk
 
     def room_bytes(self) -> int:
@@ -336,7 +345,7 @@ class Store:
 
     def lease_count(self, owner: Owner) -> int:
         """How many chunks `owner` has leases of."""
-        return len(self._counted(owner))
+        return len(self._settle_leases(owner))
 
     # --- restoring and copying -------------------------------------------------------------------------------------
     def prepare_restore(self, chunks: Sequence[Chunk]) -> None:
@@ -457,8 +466,11 @@ class Store:
         )
 
     # --- internals -------------------------------------------------------------------------------------------------
-    def _counted(self, owner: Owner) -> dict[int, tuple[Chunk, int]]:
-        """The leases of one owner: by offset, the chunk and its number of leases. An unknown owner has none."""
+    def _settle_leases(self, owner: Owner) -> dict[int, tuple[Chunk, int]]:
+        """Do the bookkeeping that `lease_all` has put off, which marks those chunks as used.
+
+        Returns the owner's leases: by offset, the chunk and its number of leases. An unknown owner has none.
+        """
         state = self._owners.get(owner)
         if state is None:
             return {}
@@ -467,6 +479,31 @@ class Store:
             self.touch_piece([chunk.key for chunk in state.together], is_hit=True)
             state.count()
         return state.counted
+
+    def _before_reserving(self, key: bytes, whole: bytes, parent: bytes, position: Position, now: float) -> None:
+        """Note the chunk's position, and delete a copy of it that has expired."""
+        if position.place:
+            self._places.extend(parent, key, position.place)
+        if self.retention.expiring:
+            self.retention.expire([whole], now)
+
+    def _allocate(self, owner: Owner, reservation: Reservation, position: Position, *, evicts_kept: bool) -> int:
+        """Give the reservation's chunk an extent, and enter it. Returns the offset, or a `ReserveRefusal`."""
+        chunk = reservation.chunk
+        if owner not in self._owners:
+            return self._refuse(chunk.key, is_transient=chunk.is_transient)
+
+        offset = self.extents.allocate(chunk.size_bytes)
+        if offset is None:
+            offset = self._make_room(chunk, reservation.prefix_end, position, evicts_kept=evicts_kept)
+        if offset is None:
+            return self._refuse(chunk.key, is_transient=chunk.is_transient)
+
+        chunk.offset = offset
+        self._reserved[chunk.key, owner] = reservation
+        self._owners[owner].reserved.add(chunk.key)
+        self._refused.pop(chunk.key, None)
+        return offset
 
     def _take_reservation(self, owner: Owner, key: bytes) -> Reservation | None:
         reservation = self._reserved.pop((key, owner), None)
@@ -495,19 +532,18 @@ class Store:
     def _quarantined_bytes(self) -> int:
         return sum(page_aligned(chunk.size_bytes) for chunk in self._quarantined)
 
-    def _make_room(
-        self, key: bytes, size_bytes: int, prefix_end: bytes, place: int, places: Collection[int], *, evicts_kept: bool
-    ) -> int | None:
+    def _make_room(self, chunk: Chunk, prefix_end: bytes, position: Position, *, evicts_kept: bool) -> int | None:
         """Evict chunks for a new one. Returns the offset of its extent, or None if it must be refused."""
         if prefix_end in self._refused:
             return None
 
         leased_chunks = len(self._leased) - self._doomed_chunks
-        if leased_chunks >= len(self._chunks) and self.extents.free_bytes < size_bytes:
+        if leased_chunks >= len(self._chunks) and self.extents.free_bytes < chunk.size_bytes:
             return None  # all chunks are leased, so skip the search for a victim
 
-        spared = self._places.up_to(key, prefix_end, places) if place else ()
-        return self._room.allocate(RoomRequest(key, page_aligned(size_bytes), prefix_end, spared, evicts_kept), self)
+        spared = self._places.up_to(chunk.key, prefix_end, position.prefix_places) if position.place else ()
+        request = RoomRequest(chunk.key, page_aligned(chunk.size_bytes), prefix_end, spared, evicts_kept)
+        return self._room.allocate(request, self)
 
     def _add(self, chunk: Chunk, *, is_ranked: bool = False) -> None:
         self.order.add(chunk, is_ranked=is_ranked)

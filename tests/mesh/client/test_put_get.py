@@ -200,7 +200,7 @@ def test_chunk_fetched_during_put_counts_as_existing(agents: LocalAgents) -> Non
 
     def land() -> None:
         a.store.add_owner("fetch")
-        assert a.store.reserve("fetch", chain[0], SPACE.digest[:16], SPACE.chunk_bytes, speculative=True) >= 0
+        assert a.store.reserve_copy("fetch", chain[0], SPACE.digest[:16], SPACE.chunk_bytes) >= 0
         assert a.store.commit("fetch", chain[0], 0) is not None
         a.store.drop_owner("fetch")
 

@@ -259,7 +259,7 @@ def test_chunk_evicted_during_a_drain_before_it_is_sent_is_reported_as_lost(agen
         if is_deleted:
             a.agent.held.delete(keys[-1:])
         store.add_owner("a read from disk")
-        assert store.reserve("a read from disk", b"k" * 32, SPACE.id_bytes, SPACE.chunk_bytes, speculative=True) >= 0
+        assert store.reserve_copy("a read from disk", b"k" * 32, SPACE.id_bytes, SPACE.chunk_bytes) >= 0
         store.drop_owner("a read from disk")
 
     monkeypatch.setattr(drain.Drain, "_hand_over_late_labels", meanwhile)

@@ -411,7 +411,7 @@ def test_drained_chunk_that_its_new_holder_evicts_is_not_both_lost_and_displaced
         store = leaving.agent.store
         await self._hand_over_early([store.get(key) for key in reversed(chain(0))])
         store.add_owner("disk")
-        store.reserve("disk", b"read", b"", 4 * SPACE.chunk_bytes, speculative=True)
+        store.reserve_copy("disk", b"read", b"", 4 * SPACE.chunk_bytes)
         store.drop_owner("disk")
 
         await asyncio.to_thread(wait_for_indexes, [leaving, peer])

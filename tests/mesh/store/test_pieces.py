@@ -12,6 +12,7 @@ from kvmesh.store import places, victim_search
 from kvmesh.store.chains import WALKED_MAX
 from kvmesh.store.chunk import ReserveRefusal
 from kvmesh.store.eviction import DEFERRED_S_MAX, Eviction
+from kvmesh.store.places import Position
 from kvmesh.store.store import Store
 from tests.support.long_prompts import PAGE, chains
 
@@ -36,7 +37,7 @@ class Memory:
             keys, parents = chain[at : at + PIECE], [b"", *chain[: at + PIECE]][at : at + PIECE]
             store.touch_piece((*keys, *parents))
             for index, (key, parent) in enumerate(zip(keys, parents, strict=False), at + 1):
-                terms = {"place": index, "places": range(at + 1, index + 1)} if has_places else {}
+                terms = {"position": Position(index, range(at + 1, index + 1))} if has_places else {}
                 refused += store.reserve("writer", key, b"", PAGE, parent=parent, **terms) == ReserveRefusal.FULL
             for key in keys:
                 store.commit("writer", key, 0)

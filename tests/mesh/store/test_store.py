@@ -205,9 +205,9 @@ def test_admit_and_evict_events_match_held_chunks(numbers: list[int]) -> None:
 def test_concurrent_writers_get_separate_extents_and_the_first_commit_wins() -> None:
     r = Recorder(4)
     mine = r.store.reserve("me", key(1), SPACE, PAGE)
-    theirs = r.store.reserve("you", key(1), SPACE, PAGE, speculative=True)
+    theirs = r.store.reserve_copy("you", key(1), SPACE, PAGE)
     assert (mine, theirs) == (0, PAGE)
-    assert r.store.reserve("you", key(1), SPACE, PAGE, speculative=True) == ReserveRefusal.BUSY
+    assert r.store.reserve_copy("you", key(1), SPACE, PAGE) == ReserveRefusal.BUSY
     chunk = r.store.commit("you", key(1), 7)
     assert chunk is not None
     assert chunk.offset == theirs
@@ -221,7 +221,7 @@ def test_concurrent_writers_get_separate_extents_and_the_first_commit_wins() -> 
 def test_dropping_a_writer_does_not_affect_a_concurrent_one() -> None:
     r = Recorder(4)
     r.store.reserve("me", key(1), SPACE, PAGE)
-    r.store.reserve("you", key(1), SPACE, PAGE, speculative=True)
+    r.store.reserve_copy("you", key(1), SPACE, PAGE)
     r.store.drop_owner("me")
     assert r.store.stats().reserved_chunks == 1
     r.store.add_owner("me")
@@ -245,7 +245,7 @@ def test_expired_chunk_can_be_written_again() -> None:
 def test_fetch_of_a_chunk_does_not_block_its_put() -> None:
     """A fetch may fail and its buffer may stay quarantined for a long time, so a client's own put is accepted too."""
     r = Recorder(4)
-    fetched = r.store.reserve("me", key(1), SPACE, PAGE, speculative=True)
+    fetched = r.store.reserve_copy("me", key(1), SPACE, PAGE)
     put = r.store.reserve("you", key(1), SPACE, PAGE)
     assert (fetched, put) == (0, PAGE)
     r.store.add_owner("other")
@@ -334,8 +334,10 @@ class StoreMachine(RuleBasedStateMachine):
     )
     def reserve(self, owner: str, number: int, pages: int, speculative: bool, pinned: bool, parent: int) -> None:
         """Parent keys may form a cycle, since a client can send any key."""
-        how = {"speculative": speculative, "pinned": pinned, "parent": key(parent)}
-        self.store.reserve(owner, key(number), SPACE, pages * PAGE, **how)
+        if speculative:
+            self.store.reserve_copy(owner, key(number), SPACE, pages * PAGE, parent=key(parent))
+        else:
+            self.store.reserve(owner, key(number), SPACE, pages * PAGE, parent=key(parent), pinned=pinned)
 
     @rule(number=st.integers(0, 9))
     def quarantine(self, number: int) -> None:

@@ -95,10 +95,10 @@ def test_repeated_put_extends_retention() -> None:
     assert r.store.retention.sweep(8.0) == 0
     assert r.store.retention.sweep(9.0) == 1
 
-    reserve("fetch", key(4), SPACE, PAGE, speculative=True)
+    r.store.reserve_copy("fetch", key(4), SPACE, PAGE)
     reserve("me", key(4), SPACE, PAGE, pinned=True)
     r.store.add_owner("fetch")
-    assert reserve("fetch", key(4), SPACE, PAGE, speculative=True) >= 0
+    assert r.store.reserve_copy("fetch", key(4), SPACE, PAGE) >= 0
     assert r.store.commit("fetch", key(4), 7) is not None
     assert r.store.commit("me", key(4), 7) is None, "a peer was first"
     assert r.store.stats().pinned_chunks == 3
