@@ -46,8 +46,9 @@ POLL_S: Final = 0.05
 TOO_OLD: Final = "its kvmesh is too old to purge: upgrade it"
 NO_LABELS: Final = "its kvmesh is too old to know the labels of chunks that it has fetched: upgrade it"
 NO_MARKS: Final = "its kvmesh is too old to know the salts of SGLang's pages: upgrade it, or purge their --model"
-SGLANG_MODELS: Final = "\0sglang"
-"""A served name that no engine has."""
+SGLANG_ALIAS: Final = "\0sglang"
+"""A made-up served name for all of SGLang's models, so that one query by model counts their pages. The null character
+keeps it apart from real names."""
 LOST_LABELS: Final = (
     "it has missed labels that its peers have since dropped: upgrade it if it runs 0.5.0 or before, and repeat the "
     "purge in a minute, with --unattributed"
@@ -172,11 +173,11 @@ class Purge:
 
         spaces = self.ask(MapQuery())["namespaces"]
         of_sglang = [space for space in spaces if str(space.get("layout")).startswith(SGLANG_LAYOUT)]
-        served = sorted({(SGLANG_MODELS, space["model"], space.get("revision", "")) for space in of_sglang})
+        served = sorted({(SGLANG_ALIAS, space["model"], space.get("revision", "")) for space in of_sglang})
 
         for node in older:
             unlisted = set(self._step(node, "find", by="model").models) - {space["model"] for space in spaces}
-            for model in (SGLANG_MODELS, *unlisted):
+            for model in (SGLANG_ALIAS, *unlisted):
                 if self._step(node, "count", by="model", value=model, served=served, unattributed=False).chunks:
                     node.problem = node.problem or NO_MARKS
 

@@ -158,7 +158,7 @@ class Disk:
         return self.state == "loading" and not is_hung(self.writer.busy_s())
 
     @property
-    def is_away(self) -> bool:
+    def may_keep_deleted(self) -> bool:
         """Whether deleted chunks may survive on this disk: it is unavailable, or a delete or erasure has failed."""
         if self.is_slot and self.is_taken:  # its new agent answers for it
             return False
@@ -174,7 +174,7 @@ class Disk:
     @property
     def is_erasing(self) -> bool:
         """Whether the disk is still overwriting bytes of deleted chunks, or searching for them. A disk that hangs or is
-        out of service is not worth waiting for: it `is_away`, or another agent's."""
+        out of service is not worth waiting for: a purge fails for it, or it is another agent's."""
         if self.health.hangs or self.is_out:
             return False
         return self._verifying is not None or (self._opened is not None and self._opened.eraser.task is not None)
@@ -385,7 +385,7 @@ class Disk:
     def erase_free(self) -> None:
         """Zero all bytes that belong to no chunk: the free ranges, which may still contain the data of evicted chunks,
         and the extents of stale records (`verifier`)."""
-        if self.is_away or self._verifying is not None:
+        if self.may_keep_deleted or self._verifying is not None:
             return
 
         if self._files.verifier.consistency is Consistency.UNORDERED:
@@ -394,7 +394,10 @@ class Disk:
             self._erase_holes()
 
     def retry_failed(self) -> Future[None] | None:
-        """Take up the deletes and erasures that an I/O error has left. Returns a future if `is_away` depends on it."""
+        """Take up the deletes and erasures that an I/O error has left.
+
+        Returns a future if `may_keep_deleted` depends on it.
+        """
         if self.state not in ("used", "read only"):
             return None
 

@@ -48,8 +48,8 @@ MISPREDICTED_SHARE: Final = 0.1
 """The fraction of predicted keys that may be wrong before a request counts as mispredicted. Some tolerance is needed
 because the end of a shared prefix is an estimate."""
 MISSED_SHARE: Final = 0.25
-"""A hit is missed if it is longer than the predicted keys by this fraction of the prompt. The last response is never
-among them."""
+"""The router has missed a hit if a node holds this fraction of the prompt more than the router looked up. Some margin
+is needed, since the router cannot predict the keys of the previous turn's response, which nodes may hold."""
 
 T = TypeVar("T")
 

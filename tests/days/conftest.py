@@ -9,7 +9,7 @@ __all__ = ["connector"]
 
 @pytest.fixture
 def fleet(connector, tmp_path_factory):
-    """An empty `Fleet`, in the process of a test with the mark ``lockstep``."""
+    """An empty `AgingFleet`, in the process of a test with the mark ``lockstep``."""
     if lockstep.scheduler is None:
         yield None
         return

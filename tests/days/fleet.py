@@ -33,7 +33,7 @@ SETTLE_S = 7.0
 """After a jump, each engine has reported again within this time, and each router has checked it."""
 
 
-class Fleet(LocalAgents):
+class AgingFleet(LocalAgents):
     """All nodes join the first one. Each host has one engine at most."""
 
     def __init__(self, directory):
@@ -166,7 +166,7 @@ def open_fleet(directory):
         mock.patch.object(connection.AgentSocket, "_greet", greet),
         mock.patch.object(AgentLoads, "_is_local", return_value=True),  # all engines listen on loopback
         engine_environment(directory),
-        Fleet(directory) as fleet,
+        AgingFleet(directory) as fleet,
     ):
         try:
             yield fleet

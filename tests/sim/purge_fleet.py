@@ -71,7 +71,7 @@ class Process:
 
     peers_to_expect = Discovery.peers_to_expect
 
-    def __init__(self, fleet: "Fleet", node: Node) -> None:
+    def __init__(self, fleet: "PurgeFleet", node: Node) -> None:
         self.node = node
         self.table: dict[str, Member] = {}
         self.member = self.table.get
@@ -175,7 +175,7 @@ class Process:
         return msgspec.json.encode(await self._commands.run(query, is_local=False))
 
 
-class Fleet:
+class PurgeFleet:
     """The simulated nodes, with their network partitions and virtual clock."""
 
     def __init__(self, nodes: list[Node], rule: Rule, random: Random) -> None:

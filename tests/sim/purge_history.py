@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from random import Random
 
 from kvmesh.protocol.queries import NodesQuery, PurgeQuery
-from tests.sim.purge_fleet import ALIVE, Fleet, Node, Rule
+from tests.sim.purge_fleet import ALIVE, Node, PurgeFleet, Rule
 
 EVENTS = 20
 HOSTS = 5
@@ -26,7 +26,7 @@ class Evidence:
     An agent process (a "run") is identified by the agent and its epoch, a number that increases with each restart.
     """
 
-    def __init__(self, fleet: Fleet) -> None:
+    def __init__(self, fleet: PurgeFleet) -> None:
         self.ended: Counter[Node] = Counter()
         """By agent: the latest epoch (process generation) that purges may skip.
 
@@ -130,7 +130,7 @@ class History:
         self._random = Random(seed)
         self._is_released = released is not None
         self._nodes = self._new_nodes()
-        self._fleet = Fleet(self._nodes, released or Rule(), self._random)
+        self._fleet = PurgeFleet(self._nodes, released or Rule(), self._random)
         self._evidence = Evidence(self._fleet)
 
     def run(self) -> Counter[str]:

@@ -27,7 +27,7 @@ from kvmesh.provenance.fact_log import HEAD
 from kvmesh.purge.purger import reads_slots
 from kvmesh.purge.replacement import ReplacementGuard
 from kvmesh.purge.slot_census import SlotCensus
-from tests.sim.purge_fleet import Fleet, Node, Process, Rule
+from tests.sim.purge_fleet import Node, Process, PurgeFleet, Rule
 
 EVENTS = 25
 AGENTS_MAX = 4
@@ -135,7 +135,7 @@ class SlotProcess(Process):
         file.write_bytes(HEAD + b"".join(msgspec.json.encode(fact) + b"\n" for fact in facts))
 
 
-class SlotFleet(Fleet):
+class SlotFleet(PurgeFleet):
     def __init__(self, root, random):
         super().__init__([], Rule(), random)
         self.root = root

@@ -29,7 +29,7 @@ ADAPTERS_KEPT = 2
 
 
 class Host:
-    """What an engine needs of a `Fleet`."""
+    """What an engine needs of an `AgingFleet`."""
 
     def __init__(self, folder, socket):
         self.model = folder / "model"

@@ -76,8 +76,12 @@ def router(deployment):
     return deployment[1]
 
 
-def count(pair):
-    return 100 if pair.case is KINDS["llama"] else 12
+def is_llama(pair):
+    return pair.case is KINDS["llama"]
+
+
+def prompt_count(pair):
+    return 100 if is_llama(pair) else 12
 
 
 def prefill_node(router, prompt):
@@ -140,7 +144,7 @@ def check_some(pair, prompts, answers, cached=None):
 
 
 def test_decoder_loads_the_kv_cache_of_sequential_and_concurrent_handovers(pair):
-    prompts = [text() for _ in range(count(pair))]
+    prompts = [text() for _ in range(prompt_count(pair))]
 
     def hand_over(prompt):
         return decode(pair.b, prompt, prefill(pair.a, prompt))
@@ -157,7 +161,7 @@ def test_handover_works_behind_kvmesh_router(pair, router):
         return [pair.proxied.nodes[name].stats("gets", "requests") for name in "ab"]
 
     at_a, at_b = counted()
-    prompts = [text() for _ in range(count(pair))]
+    prompts = [text() for _ in range(prompt_count(pair))]
     half, ask = len(prompts) // 2, functools.partial(answer_of, router, max_tokens=4)
     with ThreadPoolExecutor(3 if pair.case.states else 32) as pool:  # on a CPU, such a model prefills for seconds
         answers = [*map(ask, prompts[:half]), *pool.map(ask, prompts[half:])]
@@ -183,7 +187,7 @@ def test_prefiller_loads_the_decoders_kv_cache_on_the_next_turn(pair, router):
 
 
 def test_handover_works_behind_vllm_router(pair, tmp_path):
-    if count(pair) < 100 or subprocess.run([PYTHON, "-c", "import vllm_router_rs"], check=False).returncode:
+    if not is_llama(pair) or subprocess.run([PYTHON, "-c", "import vllm_router_rs"], check=False).returncode:
         pytest.skip("it needs vllm-router, and runs once")
     port, hits = free_port(), "vllm:external_prefix_cache_hits_total"
     command = [PYTHON, "-m", "vllm_router.launch_router", "--vllm-pd-disaggregation", "--policy", "round_robin"]
@@ -226,7 +230,7 @@ def test_handover_works_behind_vllm_router(pair, tmp_path):
 
 
 def test_handover_works_across_tensor_parallel_sizes(pair):
-    if count(pair) < 100:
+    if not is_llama(pair):
         pytest.skip("it runs once; recurrent states are not shared across sizes")
     flags = (*pair.flags, "--tensor-parallel-size", "2")
     two = pair.start("two", pair.proxied.nodes["b"].process.socket, flags=flags, wait=True)

@@ -127,7 +127,7 @@ async def check_recovery(drive: FakeDrive, image: Image, survivors: set[str], pa
 
         await purge(disk, loaded - survivors)
         assert names_in(drive.synced.data) == survivors
-        assert (disk.state, disk.is_away, disk.health.errors) == ("used", False, 0)
+        assert (disk.state, disk.may_keep_deleted, disk.health.errors) == ("used", False, 0)
 
 
 @pytest.mark.long  # opens the disk after each possible power cut
@@ -284,12 +284,12 @@ async def test_verification_that_fails_is_reported_and_resumed(drive):
     async with opened(drive) as disk:
         drive.failing = {"read data"}
         await purge(disk, "")
-        assert (disk.is_away, disk.state, len(held(disk))) == (True, "read only", 3)
+        assert (disk.may_keep_deleted, disk.state, len(held(disk))) == (True, "read only", 3)
 
         drive.failing = set()
         disk.retry_failed()
         await settle(disk)
-        assert (disk.is_away, names_in(drive.synced.data)) == (False, set())
+        assert (disk.may_keep_deleted, names_in(drive.synced.data)) == (False, set())
 
 
 @pytest.mark.parametrize(
@@ -326,7 +326,7 @@ async def test_ranges_that_an_error_left_unerased_get_no_new_chunks_and_are_retr
 
         drive.failing = set()
         await sweep(disk)
-        assert (disk.is_away, names_in(drive.synced.data)) == (False, set("bd"))
+        assert (disk.may_keep_deleted, names_in(drive.synced.data)) == (False, set("bd"))
 
 
 @in_loop

@@ -43,32 +43,47 @@ def test_handover_wait_gives_up_on_a_silent_node(agents):
     agents.do(lambda: agents.network.resume("a"))
 
 
-@pytest.mark.parametrize("is_late", [False, True], ids=["before the map has it", "after a long queue"])
-@pytest.mark.parametrize("is_silent", [True, False], ids=["silent", "slow"])
-def test_handover_load_abandons_an_unresponsive_node_but_waits_for_a_slow_one(agents, monkeypatch, is_silent, is_late):
+@pytest.fixture(params=["before the index has it", "after a long queue"])
+def stalled_handover(request, agents, monkeypatch):
+    """The node b, and the keys that it has been told to load from a, which does not respond."""
     a, b = nodes(agents, a=16, b=16)
-    keys, probes, responds = chain(1), [], b.agent.network.directory.responds
-    if is_late:
+    keys = chain(1)
+    if request.param == "after a long queue":
         monkeypatch.setattr("kvmesh.fetch.directory.NAMED_S", 0.0)
+        put(a, keys)
+        agents.wait_for(lambda: [run.run_chunks for run in b.agent.node.discovery.map.runs(keys)] == [4])
     else:
         monkeypatch.setattr(a.agent.journal, "admit_all", lambda *_: None)
-    put(a, keys)
-    if is_late:
-        agents.wait_for(lambda: [run.run_chunks for run in b.agent.node.discovery.map.runs(keys)] == [4])
+        put(a, keys)
     assert b.mesh.await_chunks("a", keys) == [0, 1, 2, 3]
 
-    async def probe(node):
-        probes.append(await responds(node) if is_silent else True)
-        if len(probes) == 2:
-            agents.network.resume("a")
-        return probes[-1]
-
     monkeypatch.setattr("kvmesh.fetch.driver.QUIET_S", 0.01)
-    monkeypatch.setattr("kvmesh.fetch.directory.PROBE_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(b.agent.network.directory, "responds", probe)
     agents.do(lambda: agents.network.stall("a"))
-    with b.mesh.get(SPACE, keys, deadline_s=5) as hit:
-        assert (hit.missing, probes[:2]) == ((("holder_gone",) * 4, [False]) if is_silent else ((), [True, True]))
+    yield b, keys
     agents.do(lambda: agents.network.resume("a"))
-    monkeypatch.undo()
-    assert agents.run(responds("a"))
+
+
+def test_handover_load_abandons_an_unresponsive_node(agents, monkeypatch, stalled_handover):
+    b, keys = stalled_handover
+    with monkeypatch.context() as patch:
+        patch.setattr("kvmesh.fetch.directory.PROBE_TIMEOUT_S", 0.05)
+        with b.mesh.get(SPACE, keys, deadline_s=5) as hit:
+            assert hit.missing == ("holder_gone",) * 4
+
+    agents.do(lambda: agents.network.resume("a"))
+    assert agents.run(b.agent.network.directory.responds("a"))
+
+
+def test_handover_load_waits_for_a_slow_node_that_responds_to_probes(agents, monkeypatch, stalled_handover):
+    b, keys = stalled_handover
+    probed = []
+
+    async def responds(node):
+        probed.append(node)
+        if len(probed) == 2:
+            agents.network.resume("a")
+        return True
+
+    monkeypatch.setattr(b.agent.network.directory, "responds", responds)
+    with b.mesh.get(SPACE, keys, deadline_s=5) as hit:
+        assert (hit.missing, probed[:2]) == ((), ["a", "a"])

@@ -229,7 +229,7 @@ class Result(NamedTuple):
         return b"word" in self.body
 
 
-class Fleet(AsyncExitStack):
+class RoutedEngines(AsyncExitStack):
     def __init__(self, *stubs):
         super().__init__()
         self.stubs = stubs

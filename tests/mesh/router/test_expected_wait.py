@@ -9,7 +9,7 @@ import pytest
 
 from kvmesh.router.engine import Attempt
 from kvmesh.web import metrics
-from tests.mesh.router.fleet import Fleet, Stub, virtual
+from tests.mesh.router.fleet import RoutedEngines, Stub, virtual
 
 pytestmark = pytest.mark.slow  # sends requests over HTTP
 
@@ -23,7 +23,7 @@ def exported(router):
 
 @virtual
 async def test_every_router_expects_the_wait_that_any_of_them_has_caused():
-    async with Fleet(Stub("a", slots=2), Stub("b", slots=2), Stub("c", model="other")) as fleet:
+    async with RoutedEngines(Stub("a", slots=2), Stub("b", slots=2), Stub("c", model="other")) as fleet:
         busy, idle = await fleet.router(), await fleet.router()
         assert exported(busy) == {"m": 0, "other": 0}
 
@@ -40,7 +40,7 @@ async def test_every_router_expects_the_wait_that_any_of_them_has_caused():
 @pytest.mark.parametrize("picks", [False, True], ids=["proxy", "picker"])
 @virtual
 async def test_expected_ttft_of_streams_is_compared_with_the_observed_one(picks):
-    async with Fleet(Stub("a", slots=1)) as fleet:
+    async with RoutedEngines(Stub("a", slots=1)) as fleet:
         router = await fleet.router()
         assert (await fleet.ask(router, stream=False)).status == 200
         assert not any(router.stats()["checked_ttft_s"].values())
@@ -60,7 +60,7 @@ async def test_expected_ttft_of_streams_is_compared_with_the_observed_one(picks)
 
 @virtual
 async def test_expected_wait_of_a_large_fleet_scores_only_its_idlest_engines():
-    async with Fleet(*(Stub(str(number), slots=1) for number in range(40))) as fleet:
+    async with RoutedEngines(*(Stub(str(number), slots=1) for number in range(40))) as fleet:
         router = await fleet.router()
         for engine in router.engines.all()[:-1]:
             fleet.enter_context(Attempt(engine, "m"))

@@ -11,14 +11,14 @@ import pytest
 
 from kvmesh.router.connections import CONNECT_TIMEOUT_S, HOST_GONE_S
 from kvmesh.router.engine_state import FORGET_S, REST_MAX_S, STALL_S
-from tests.mesh.router.fleet import APIS, CHAT, MESSAGES, Fleet, Stub, traffic, virtual
+from tests.mesh.router.fleet import APIS, CHAT, MESSAGES, RoutedEngines, Stub, traffic, virtual
 
 pytestmark = pytest.mark.slow  # hundreds of requests over HTTP
 
 
 @virtual
 async def test_engine_that_is_shutting_down_is_not_polled_for_sleep_status():
-    async with Fleet(leaving := Stub("a"), Stub("b")) as fleet:
+    async with RoutedEngines(leaving := Stub("a"), Stub("b")) as fleet:
         leaving.mode = "drains"
         fleet.spawn((await fleet.router()).engines.watch_sleep())
         await asyncio.sleep(3)
@@ -30,7 +30,7 @@ async def test_engine_that_is_shutting_down_is_not_polled_for_sleep_status():
 @pytest.mark.parametrize(("mode", "path"), [*(("fails", path) for path in APIS), ("drains", CHAT)])
 @virtual
 async def test_engine_that_fails_mid_stream_receives_only_probe_requests(picks, mode, path, caplog):
-    async with Fleet(broken := Stub("a", reports=""), Stub("b", reports=""), Stub("c", reports="")) as fleet:
+    async with RoutedEngines(broken := Stub("a", reports=""), Stub("b", reports=""), Stub("c", reports="")) as fleet:
         router, broken.mode = await fleet.router(), mode
         results = await traffic(lambda: fleet.ask(router, path, picks=picks), 5, 40)
     assert (len(broken.asked), sum(not result.is_ok for result in results)) == (6, 6 if picks else 0)
@@ -44,7 +44,7 @@ async def test_engine_that_fails_mid_stream_receives_only_probe_requests(picks, 
 )
 @virtual
 async def test_frozen_engine_stays_out_of_rotation_after_its_clients_disconnect(picks, path, stream, reports):
-    async with Fleet(frozen := Stub("a", reports=reports), Stub("b", reports=reports)) as fleet:
+    async with RoutedEngines(frozen := Stub("a", reports=reports), Stub("b", reports=reports)) as fleet:
         router, frozen.mode = await fleet.router(), "frozen"
         results = await traffic(lambda: fleet.ask(router, path, picks=picks, stream=stream), 5, 42)
     assert sum(not result.is_ok for result in results[-30:]) <= (reports != "all")
@@ -52,7 +52,7 @@ async def test_frozen_engine_stays_out_of_rotation_after_its_clients_disconnect(
 
 @virtual
 async def test_poison_request_that_fails_on_every_engine_marks_none_unhealthy():
-    async with Fleet(Stub("a"), Stub("b")) as fleet:
+    async with RoutedEngines(Stub("a"), Stub("b")) as fleet:
         router = await fleet.router()
         await traffic(lambda: fleet.ask(router, poison=True), 5, 4)
     assert [(row["state"], row["failures"]) for row in router.stats()["engines"]] == [("up", 0)] * 2
@@ -63,7 +63,7 @@ async def test_poison_request_that_fails_on_every_engine_marks_none_unhealthy():
 @pytest.mark.parametrize("reports", ["all", "old"])
 @virtual
 async def test_new_router_avoids_an_engine_saturated_by_requests_from_elsewhere(reports):
-    async with Fleet(full := Stub("a", 32, reports), idle := Stub("b", 32, reports)) as fleet:
+    async with RoutedEngines(full := Stub("a", 32, reports), idle := Stub("b", 32, reports)) as fleet:
         for _ in range(32):
             fleet.spawn(fleet.ask(full, seconds=20, patience_s=30))
         router = await fleet.router()
@@ -73,7 +73,7 @@ async def test_new_router_avoids_an_engine_saturated_by_requests_from_elsewhere(
 
 @virtual
 async def test_load_is_balanced_by_capacity_across_engines_with_different_slot_counts():
-    async with Fleet(Stub("big", 32), Stub("small", 8)) as fleet:
+    async with RoutedEngines(Stub("big", 32), Stub("small", 8)) as fleet:
         router = await fleet.router()
         assert all(result.is_ok for result in await traffic(lambda: fleet.ask(router, seconds=6, patience_s=7), 12, 3))
 
@@ -82,7 +82,7 @@ async def test_load_is_balanced_by_capacity_across_engines_with_different_slot_c
 @pytest.mark.parametrize(("reports", "patience_s"), [("all", 5), ("old", 12), ("", 12)])
 @virtual
 async def test_router_returns_429_when_the_wait_for_a_batch_slot_exceeds_max_wait(reports, patience_s):
-    async with Fleet(Stub("a", 8, reports)) as fleet:
+    async with RoutedEngines(Stub("a", 8, reports)) as fleet:
         router = await fleet.router(max_wait_s=2)
         results = await traffic(lambda: fleet.ask(router, MESSAGES, seconds=2, patience_s=patience_s + 2), 16, 6)
     assert {result.status for result in results} == {200, 429}
@@ -93,7 +93,7 @@ async def test_router_returns_429_when_the_wait_for_a_batch_slot_exceeds_max_wai
 @pytest.mark.parametrize("reports", ["all", ""])
 @virtual
 async def test_a_model_without_a_live_engine_gets_503(reports):
-    async with Fleet(only := Stub("a"), Stub("b", model="other")) as fleet:
+    async with RoutedEngines(only := Stub("a"), Stub("b", model="other")) as fleet:
         router, only.reports = await fleet.router(), reports
         async with fleet.client.get(f"{router.url}/v1/models") as response:  # the engines compress their lists
             assert len((await response.json())["data"]) == 2
@@ -111,7 +111,9 @@ async def test_a_model_without_a_live_engine_gets_503(reports):
 async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
     rng.seed(f"{rng.random()} {seed}")
     random.seed(rng.random())
-    async with Fleet(*(Stub(name, slots) for name, slots in zip("abcd", (8, 16, 24, 32), strict=True))) as fleet:
+    async with RoutedEngines(
+        *(Stub(name, slots) for name, slots in zip("abcd", (8, 16, 24, 32), strict=True))
+    ) as fleet:
         routers = [await fleet.router(), await fleet.router()]
 
         async def serve(seconds):
@@ -232,7 +234,7 @@ async def test_request_that_would_succeed_directly_succeeds_and_none_waits_at_a_
         Stub("c", context_tokens=4096, kind="sglang 0.4.0"),
         Stub("d", context_tokens=8192, kind=rng.choice(("vllm", "sglang"))),
     )
-    async with Fleet(*stubs) as fleet:
+    async with RoutedEngines(*stubs) as fleet:
         router = await fleet.router(stall_timeout_s=PassingFaults.STALL_TIMEOUT_S)
         fleet.spawn(router.engines.watch_sleep())
 

@@ -9,7 +9,7 @@ import pytest
 from kvmesh.router.connections import CONNECT_TIMEOUT_S, HOST_GONE_S, is_cut_off
 from kvmesh.router.engine_state import STALL_S
 from kvmesh.router.forwarding import HOLD_S
-from tests.mesh.router.fleet import APIS, BROKEN, CHAT, RESPONSES, Fleet, Stub, virtual
+from tests.mesh.router.fleet import APIS, BROKEN, CHAT, RESPONSES, RoutedEngines, Stub, virtual
 
 pytestmark = pytest.mark.slow  # minutes of polling, over HTTP
 
@@ -25,7 +25,7 @@ async def started(fleet, router, path=CHAT, **fields):
 @pytest.mark.parametrize(("path", "stream"), [*((path, True) for path in APIS), (CHAT, False)])
 @virtual
 async def test_requests_with_no_output_yet_fail_over_when_their_engine_reports_a_stall(path, stream):
-    async with Fleet(frozen := Stub("a"), Stub("b")) as fleet:
+    async with RoutedEngines(frozen := Stub("a"), Stub("b")) as fleet:
         router, frozen.mode = await fleet.router(), "frozen"
         requests = await started(fleet, router, path, stream=stream, seconds=2)
 
@@ -39,7 +39,7 @@ async def test_requests_with_no_output_yet_fail_over_when_their_engine_reports_a
 @pytest.mark.parametrize("stall_timeout_s", [45, 120])
 @virtual
 async def test_stalled_streams_are_aborted_only_after_the_stall_timeout(stall_timeout_s):
-    async with Fleet(frozen := Stub("a"), Stub("b")) as fleet:
+    async with RoutedEngines(frozen := Stub("a"), Stub("b")) as fleet:
         requests = await started(fleet, await fleet.router(stall_timeout_s=stall_timeout_s), seconds=5)
         frozen.mode, streams = "frozen", frozen.open
 
@@ -52,7 +52,7 @@ async def test_stalled_streams_are_aborted_only_after_the_stall_timeout(stall_ti
 @pytest.mark.parametrize("has_output", [False, True])
 @virtual
 async def test_requests_on_a_stalled_engine_are_not_aborted_if_it_is_the_only_engine(has_output):
-    async with Fleet(only := Stub("a")) as fleet:
+    async with RoutedEngines(only := Stub("a")) as fleet:
         router, only.mode = await fleet.router(), "works" if has_output else "frozen"
         requests = await started(fleet, router, seconds=5)
         only.mode = "frozen"
@@ -69,7 +69,7 @@ async def test_requests_on_a_stalled_engine_are_not_aborted_if_it_is_the_only_en
 @pytest.mark.parametrize(("mode", "reports"), [("paused", "all"), ("frozen", "old")], ids=["pause", "inferred stall"])
 @virtual
 async def test_requests_are_not_aborted_when_an_engine_is_paused_or_only_suspected_stalled(mode, reports, has_output):
-    async with Fleet(still := Stub("a", reports=reports), Stub("b", reports=reports)) as fleet:
+    async with RoutedEngines(still := Stub("a", reports=reports), Stub("b", reports=reports)) as fleet:
         router, still.mode = await fleet.router(stall_timeout_s=40), "works" if has_output else "frozen"
         requests = await started(fleet, router, seconds=5)
         still.mode, waiting = mode, still.open
@@ -84,7 +84,7 @@ async def test_requests_are_not_aborted_when_an_engine_is_paused_or_only_suspect
 
 @virtual
 async def test_single_slow_health_check_does_not_abort_requests():
-    async with Fleet(late := Stub("a", reports="old"), other := Stub("b", reports="old")) as fleet:
+    async with RoutedEngines(late := Stub("a", reports="old"), other := Stub("b", reports="old")) as fleet:
         router, late.mode = await fleet.router(), "frozen"  # simulates a long prefill
         requests = await started(fleet, router, seconds=2)
 
@@ -101,7 +101,7 @@ async def test_single_slow_health_check_does_not_abort_requests():
 @pytest.mark.parametrize("has_output", [False, True])
 @virtual
 async def test_short_outage_moves_requests_without_output_and_ends_no_stream(has_output):
-    async with Fleet(far := Stub("a", reports=""), Stub("b", reports="")) as fleet:
+    async with RoutedEngines(far := Stub("a", reports=""), Stub("b", reports="")) as fleet:
         router, far.mode = await fleet.router(), "works" if has_output else "frozen"
         requests = await started(fleet, router, seconds=5)
         far.mode, waiting = "frozen", far.open
@@ -122,7 +122,7 @@ async def test_short_outage_moves_requests_without_output_and_ends_no_stream(has
 )
 @virtual
 async def test_sglang_that_is_not_ready_is_paused_unless_its_connector_denies_it(kind, mode, state):
-    async with Fleet(still := Stub("a", kind=kind), Stub("b")) as fleet:
+    async with RoutedEngines(still := Stub("a", kind=kind), Stub("b")) as fleet:
         router = await fleet.router(stall_timeout_s=40)
         fleet.spawn(router.engines.watch_sleep())
         requests = await started(fleet, router, seconds=5)
@@ -140,7 +140,7 @@ async def test_sglang_that_is_not_ready_is_paused_unless_its_connector_denies_it
 
 @virtual
 async def test_short_outage_does_not_abort_a_queued_request_whose_response_has_begun():
-    async with Fleet(far := Stub("a", reports=""), Stub("b", reports="")) as fleet:
+    async with RoutedEngines(far := Stub("a", reports=""), Stub("b", reports="")) as fleet:
         router = await fleet.router()
         far.mode = "frozen"  # simulates a long queue
         requests = await started(fleet, router)
@@ -154,7 +154,7 @@ async def test_short_outage_does_not_abort_a_queued_request_whose_response_has_b
 @pytest.mark.parametrize("stall_s", [3, 60])
 @virtual
 async def test_request_outlasts_a_stall_of_the_router_during_its_connect(stall_s):
-    async with Fleet(Stub("a")) as fleet:
+    async with RoutedEngines(Stub("a")) as fleet:
         router = await fleet.router()
         fleet.stall_s = stall_s
 
@@ -166,7 +166,7 @@ async def test_request_outlasts_a_stall_of_the_router_during_its_connect(stall_s
 @pytest.mark.parametrize(("engines", "has_route"), [(1, True), (1, False), (20, True)])
 @virtual
 async def test_request_gets_503_if_an_outage_lasts(engines, has_route):
-    async with Fleet(*(Stub(str(number)) for number in range(engines))) as fleet:
+    async with RoutedEngines(*(Stub(str(number)) for number in range(engines))) as fleet:
         router = await fleet.router()
         fleet.cut_off(fleet.stubs, 1000, has_route=has_route)
         await asyncio.sleep(5)  # until no pooled connection is left
@@ -178,7 +178,7 @@ async def test_request_gets_503_if_an_outage_lasts(engines, has_route):
 @pytest.mark.parametrize("why", ["the other sleeps", "known stored response", "unknown stored response"])
 @virtual
 async def test_request_waits_out_an_outage_of_the_only_engine_that_can_serve_it(why):
-    async with Fleet(far := Stub("a"), other := Stub("b", kind="sglang")) as fleet:
+    async with RoutedEngines(far := Stub("a"), other := Stub("b", kind="sglang")) as fleet:
         router = await fleet.router()
         far.stored_responses.add("resp_1")
         fields = {"previous_response_id": "resp_1"}
@@ -195,7 +195,7 @@ async def test_request_waits_out_an_outage_of_the_only_engine_that_can_serve_it(
 
 @virtual
 async def test_request_goes_to_a_paused_engine_if_the_outage_of_the_other_lasts():
-    async with Fleet(far := Stub("a"), paused := Stub("b", kind="sglang")) as fleet:
+    async with RoutedEngines(far := Stub("a"), paused := Stub("b", kind="sglang")) as fleet:
         router = await fleet.router()
         paused.mode = "paused"
         await asyncio.sleep(1)

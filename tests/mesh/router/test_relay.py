@@ -9,7 +9,7 @@ import pytest
 
 from kvmesh.router import relay
 from kvmesh.router.response_reader import ResponseReader
-from tests.mesh.router.fleet import CHAT, EVENTS, Fleet, event
+from tests.mesh.router.fleet import CHAT, EVENTS, RoutedEngines, event
 from tests.support.waiting import wait_until_async
 
 HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -39,7 +39,7 @@ async def routed():
         writer.transport.abort()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        async with Fleet() as fleet:
+        async with RoutedEngines() as fleet:
             url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
             fleet.stubs = [SimpleNamespace(name="a", url=url, reports="")]
             router = await fleet.router()

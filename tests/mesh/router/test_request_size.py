@@ -8,13 +8,13 @@ import pytest
 from kvmesh.router.bodies import Body
 from kvmesh.router.engine import Attempt
 from kvmesh.router.statistics import Record
-from tests.mesh.router.fleet import Fleet, Stub, virtual
+from tests.mesh.router.fleet import RoutedEngines, Stub, virtual
 
 pytestmark = pytest.mark.slow  # sends requests over HTTP
 
 
 def mixed():
-    return Fleet(Stub("a", context_tokens=2048), Stub("b", context_tokens=4096), Stub("c", context_tokens=8192))
+    return RoutedEngines(Stub("a", context_tokens=2048), Stub("b", context_tokens=4096), Stub("c", context_tokens=8192))
 
 
 @virtual
@@ -61,7 +61,7 @@ async def read(router, path="/v1/completions", **fields):
 )
 @virtual
 async def test_batches_and_n_are_counted(fields, sequences, batch_tokens):
-    async with Fleet(Stub("a")) as fleet:
+    async with RoutedEngines(Stub("a")) as fleet:
         request = await read(await fleet.router(), **fields)
         assert (request.sequences, request.batch_tokens) == (sequences, batch_tokens)
 
@@ -69,7 +69,7 @@ async def test_batches_and_n_are_counted(fields, sequences, batch_tokens):
 @pytest.mark.parametrize("large", [{"prompt": [1], "n": 32}, {"prompt": [[1], [2] * 20_000]}], ids=["n", "batch"])
 @virtual
 async def test_requests_avoid_the_engine_of_a_large_one_before_it_reports(large):
-    async with Fleet(Stub("a"), Stub("b")) as fleet:
+    async with RoutedEngines(Stub("a"), Stub("b")) as fleet:
         router, nodes = await fleet.router(), Counter()
         for fields in (large, *[{"prompt": [1]}] * 10):
             decision = router.select(await read(router, **fields), ())

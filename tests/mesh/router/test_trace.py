@@ -22,7 +22,7 @@ from kvmesh.router.trace_file import TraceFile
 from kvmesh.routing.node_load import NO_LOAD
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.transport.errors import SettingsError
-from tests.mesh.router.fleet import Fleet, Stub, virtual
+from tests.mesh.router.fleet import RoutedEngines, Stub, virtual
 from tests.mesh.router.site import CHUNK, SPACE, Site
 from tests.support.sessions import BY_PATH
 from tests.support.waiting import wait_until
@@ -83,7 +83,7 @@ def test_ids_depend_on_salt_and_cluster_key_and_trace_has_no_text(agents, monkey
 @virtual
 async def test_each_accepted_request_is_recorded_once_under_its_model(picks):
     written = []
-    async with Fleet(Stub("a", context_tokens=5000), Stub("b", model="n")) as fleet:
+    async with RoutedEngines(Stub("a", context_tokens=5000), Stub("b", model="n")) as fleet:
         proxy = await fleet.router()
         proxy.selector.new_trace_entry = partial(TraceEntry, lambda: b"", written.append)
         ask = partial(fleet.ask, proxy, CHAT, picks=picks, patience_s=60, messages=[{"role": "user", "content": TEXT}])

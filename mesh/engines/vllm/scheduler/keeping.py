@@ -50,7 +50,8 @@ def keeping_report(
         keys = tracker.keys.get(cache.id) or lookup.chains[lookup.by_cache[cache.id].digest]
         chains.append(KeptChain(checkpoints.chain(cache, keys, live), tracker.tail_keys.get(cache.id, ())))
 
-    # A chunk that was a hit may be a shared prefix, whose use by another conversation is not the next turn.
+    # The hint ends when `prompt_end` is used, so only the next turn may use that chunk. It must be one that this
+    # request has prefilled: a chunk that was a hit may be a system prompt, which other conversations use too.
     size = lookup.by_cache[caches[0].id].chunk_tokens
     own = chains[0].whole.keys[tracker.cached_tokens // size : repeated_chunks(tracker.request.num_prompt_tokens, size)]
     return Keeping(chains, hint, own[-1] if own else b"")
