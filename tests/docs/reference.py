@@ -116,7 +116,8 @@ def flag_row(flag: Any, *, has_file: bool) -> dict[str, str]:
     elif default is None or default is False or default in ("", (), []):
         default = "required" if flag.required else ""
     else:
-        default = f"`{default}`"
+        values = default if isinstance(default, list | tuple) else [default]
+        default = ", ".join(f"`{value}`" for value in values)
     return {
         "flag": f"`{' '.join(filter(None, words)) or flag.name.upper()}`",
         "meaning": prose(flag.help or ""),
