@@ -100,8 +100,8 @@ def test_fault_is_named_and_never_a_success(cluster, doctor, monkeypatch, side, 
         monkeypatch.setattr(transfer, "STALL_S", 0.2)
     getattr(cluster, side).faults.add(fault)
 
-    code, printed, _ = doctor("--answers", "--pair", "a,b")
-    print(printed)
+    code, printed, errors = doctor("--answers", "--pair", "a,b")
+    print(printed, errors)
 
     assert code == exit_code
     assert reason in " ".join(printed.split())
@@ -121,7 +121,8 @@ def test_fault_is_named_and_never_a_success(cluster, doctor, monkeypatch, side, 
 def test_later_turn_that_cannot_be_tried_is_listed(cluster, doctor, faults, exit_code, says):
     cluster.writer.faults.update(faults)
 
-    code, printed, _ = doctor("--answers", "--pair", "a,b")
+    code, printed, errors = doctor("--answers", "--pair", "a,b")
+    print(printed, errors)
 
     assert code == exit_code
     assert says in " ".join(printed.split())

@@ -4,6 +4,7 @@ import json
 import math
 import threading
 from dataclasses import replace
+from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from unittest import mock
 
@@ -99,11 +100,16 @@ class ServedEngine(LongEngine):
 
     def _make_links(self, count):
         def connect():
-            """As a process of its own, since an agent takes all clients of one process for one engine."""
-            with _connecting, mock.patch.object(connection, "_process_id", self._name):
-                return connect_to(self._socket)()
+            mesh = self._as_own_process(connect_to(self._socket))
+            mesh._pool._connect = partial(self._as_own_process, mesh._pool._connect)  # its further connections
+            return mesh
 
         return [AgentLink(connect) for _ in range(count)]
+
+    def _as_own_process(self, connect):
+        """An agent takes all connections of one process for one engine, and those of two for two."""
+        with _connecting, mock.patch.object(connection, "_process_id", self._name):
+            return connect()
 
     def _make_planner(self, settings, **options):
         spaces = self.spaces_of("")
