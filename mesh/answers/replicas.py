@@ -61,7 +61,7 @@ class Census(NamedTuple):
     untried: list[str]
     """A sentence for each one that should be running, and cannot be tried."""
     left_out: list[str]
-    """A sentence for each one that takes no requests by design."""
+    """A sentence for each one that is down, or takes no requests by design."""
 
 
 class Agents:
@@ -78,9 +78,11 @@ class Agents:
         with open_entry() as entry:
             view = entry.nodes()
         self._entry_name = view["nodes"][0]["name"]
-        self._members = {
-            node["name"]: node for node in view["nodes"] if node["role"] == "agent" and node["state"] == "alive"
-        }
+
+        agents = [node for node in view["nodes"] if node["role"] == "agent"]
+        # A suspected agent is usually only busy. If it does not respond, the census says so.
+        self._members = {agent["name"]: agent for agent in agents if agent["state"] in ("alive", "suspect")}
+        self._failed = sorted(agent["name"] for agent in agents if agent["state"] == "failed")
 
     def client(self, node: str) -> ClusterClient:
         """A new client of this agent, for a `with` block in one thread."""
@@ -94,7 +96,7 @@ class Agents:
 
     def census(self) -> Census:
         """Ask all agents for their engines. Raises `WrongKeyError`."""
-        census = Census([], [], [])
+        census = Census([], [], [f"the agent of {name} has failed" for name in self._failed])
         for name, member in sorted(self._members.items()):
             try:
                 with self.client(name) as client:

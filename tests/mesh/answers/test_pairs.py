@@ -166,3 +166,19 @@ def test_loopback_url_of_another_host_is_not_tried(agents):
 
     assert not replicas
     assert "loopback URL of another host" in obstacle
+
+
+@pytest.mark.parametrize(
+    ("state", "tried", "left_out"), [("suspect", 1, []), ("failed", 0, ["the agent of a has failed"])]
+)
+def test_engines_of_an_agent_that_gossip_doubts_are_tried_or_named(agents, monkeypatch, state, tried, left_out):
+    agents.start("a")
+    mesh = agents.mesh("a")
+    mesh.tell_load(0, serves={"m": SPACE}, url="http://127.0.0.1:1")
+    view = mesh.nodes()
+    view["nodes"][0]["state"] = state
+    monkeypatch.setattr(kvmesh.Mesh, "nodes", lambda _: view)
+
+    census = Agents(lambda: kvmesh.connect(mesh.socket), connect=None).census()
+
+    assert (len(census.replicas), census.left_out) == (tried, left_out)
