@@ -23,6 +23,8 @@ CHECKSUM_THREAD_BYTES_MIN: Final = MIB
 """Fewer bytes are checksummed in the calling thread, because that takes less time than waking a worker thread."""
 GROUP_BYTES_MAX: Final = 8 * MIB
 """The most that a thread gets at a time, unless one chunk is larger. Eight groups make one batch of a GPU copy."""
+PUT_GROUP_BYTES: Final = 32 * MIB
+"""The same for a put. No request waits for it, so its groups are large: each costs GIL time, and a thread's wake-up."""
 AHEAD_BYTES_PER_THREAD: Final = 64 * MIB
 """How far a hit is verified ahead of its use. The checksums of another load may have to queue behind that much."""
 
@@ -57,13 +59,24 @@ def start_checksums(buffers: Sequence[memoryview]) -> list[Callable[[], int]]:
     """
     buffer_bytes = max(buffer.nbytes for buffer in buffers)
     if not checksum_threads(len(buffers) * buffer_bytes):
-        return [functools.partial(int, value) for value in checksums(buffers)]
+        return _computed(buffers)
+    return _submitted(_groups(buffers, buffer_bytes))
 
-    waits: list[Callable[[], int]] = []
-    for group in _groups(buffers, buffer_bytes):
-        future = _threads(os.getpid()).submit(checksums, group)
-        waits += [functools.partial(_result_at, future, index) for index in range(len(group))]
-    return waits
+
+def start_put_checksums(buffers: Sequence[memoryview], *, is_last: bool) -> list[Callable[[], int]]:
+    """Like `start_checksums`, for one batch of a put's chunks.
+
+    `is_last`: the caller has nothing more to copy, so it computes the last group itself instead of waiting for it.
+    """
+    buffer_bytes = buffers[0].nbytes
+    if not checksum_threads(len(buffers) * buffer_bytes):
+        return _computed(buffers)
+
+    count = max(PUT_GROUP_BYTES // buffer_bytes, 1)
+    groups = [buffers[first : first + count] for first in range(0, len(buffers), count)]
+    if not is_last:
+        return _submitted(groups)
+    return _submitted(groups[:-1]) + _computed(groups[-1])
 
 
 def run_in_groups(
@@ -99,6 +112,18 @@ def _groups(items: Sequence[Item], item_bytes: int) -> list[Sequence[Item]]:
     count_min = math.ceil(CHECKSUM_THREAD_BYTES_MIN / item_bytes)
     count = max(min(even_count, GROUP_BYTES_MAX // item_bytes), count_min)
     return [items[first : first + count] for first in range(0, len(items), count)]
+
+
+def _computed(buffers: Sequence[memoryview]) -> list[Callable[[], int]]:
+    return [functools.partial(int, value) for value in checksums(buffers)]
+
+
+def _submitted(groups: Sequence[Sequence[memoryview]]) -> list[Callable[[], int]]:
+    waits: list[Callable[[], int]] = []
+    for group in groups:
+        future = _threads(os.getpid()).submit(checksums, group)
+        waits += [functools.partial(_result_at, future, index) for index in range(len(group))]
+    return waits
 
 
 def _result_at(future: Future[list[int]], index: int) -> int:

@@ -124,10 +124,10 @@ class AgentSocket:
         self._counting = threading.RLock()  # re-entrant: a finaliser may run in the middle of anything
         self._notes: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._next_id = 1
-        # Do not spin on a single core: that would only take CPU time away from the agent.
-        self._awake_s = _AWAKE_S if len(os.sched_getaffinity(0)) > 1 else 0.0
         self._asked_s = 0.0
 
+        self.spins = len(os.sched_getaffinity(0)) > 1
+        """Whether to busy-wait for replies. On a single core, that would only take CPU time away from the agent."""
         self.spaces = protocol.OpenSpaces()
         self.arenas: Mappings
         """The mappings of the agent's arena, which the pool sets."""
@@ -190,7 +190,7 @@ class AgentSocket:
             left_s = ends_s - time.monotonic()
             if left_s <= 0:
                 raise self._lost(f"did not respond within {timeout_s:.1f} s")
-            if not _spin_wait.wait(self._readable, self._asked_s + self._awake_s):
+            if not (self.spins and _spin_wait.wait(self._readable, self._asked_s + _AWAKE_S)):
                 _poll(self._readable, left_s)
 
             try:

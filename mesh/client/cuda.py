@@ -378,13 +378,16 @@ def _pageable(views: Sequence[torch.Tensor]) -> HostBytes:
 def _pieces(pinned: Arena, spans: Sequence[tuple[int, int]], base: int = 0) -> HostBytes:
     """The bytes of `spans` in the pinned mapping, split at the boundaries of its registered regions (`STEP_BYTES`).
 
-    Each span is an (address, size) in another mapping of the same arena, which starts at the address `base`.
+    Each span is an (address, size) in another mapping of the same arena, which starts at the address `base`. Adjacent
+    spans are joined, so that they take fewer copies.
     """
     memory = flat_bytes(pinned)
     cuts: list[tuple[int, int]] = []
     for address, size_bytes in spans:
         start = address - base
         end = start + size_bytes
+        if cuts and cuts[-1][1] == start:
+            start, _ = cuts.pop()
         cuts += itertools.pairwise((start, *range(start - start % STEP_BYTES + STEP_BYTES, end, STEP_BYTES), end))
     return HostBytes([memory[start:end] for start, end in cuts], [True] * len(cuts))
 

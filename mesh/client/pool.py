@@ -28,6 +28,7 @@ class Pool:
         """The size of the agent's arena; known after the first connection."""
         self.epoch = 0
         """The epoch of the agent that has this arena."""
+        self._spins = True
         self._arenas: dict[tuple[int, int], Mappings] = {}  # by (epoch, inode); only the latest agent process
         # A finaliser returns the connection of a forgotten hit. It may run in the middle of any line here. So these two
         # have no lock: their operations are atomic and re-entrant.
@@ -81,6 +82,12 @@ class Pool:
         if self._closed:
             self._retire_idle()
 
+    def stop_spinning(self) -> None:
+        """Block for replies instead of busy-waiting, which takes the GIL dozens of times a call. Call it before use."""
+        self._spins = False
+        for connection in self._idle:
+            connection.spins = False
+
     def close(self) -> None:
         """Close the idle connections, and the others when their calls are over."""
         self._closed = True
@@ -105,6 +112,7 @@ class Pool:
             raise
 
         self._is_responsive = True
+        connection.spins &= self._spins
         return connection
 
     def _pop_idle(self) -> AgentSocket | None:

@@ -11,10 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
-from kvmesh.client import tensors
-from kvmesh.client.checksums import start_checksums
+from kvmesh.client import cuda, tensors
+from kvmesh.client.checksums import start_put_checksums
 from kvmesh.client.connection import Mappings
 from kvmesh.keys.namespace import Namespace
+from kvmesh.store.arena import Arena
 
 
 class PutValues:
@@ -48,13 +49,21 @@ class PutValues:
                 if writer is None:
                     tensors.write(tensors.views(arena, offset, space), self._values[key])
             if writer is not None:
-                writer.write({key: tensors.views(arena, offset, space) for key, offset in batch.items()})
+                writer.write(self._views(arena, batch, is_flat=writer.is_flat))
 
             if writer is not None and writer.checksum_of is not None:
                 reservation.checksums += [functools.partial(writer.checksum_of, key) for key in batch]
             else:
                 written = [checksummed.view(offset, space.chunk_bytes) for offset in batch.values()]
-                reservation.checksums += start_checksums(written)
+                reservation.checksums += start_put_checksums(written, is_last=reservation.unwritten == len(batch))
+
+    def _views(self, arena: Arena, offsets: Mapping[bytes, int], *, is_flat: bool) -> dict[bytes, tensors.Views]:
+        space = self._space
+        if not is_flat:
+            return {key: tensors.views(arena, offset, space) for key, offset in offsets.items()}
+
+        memory = cuda.flat_bytes(arena)
+        return {key: memory[offset : offset + space.chunk_bytes] for key, offset in offsets.items()}
 
 
 class Reservation:
@@ -65,6 +74,11 @@ class Reservation:
         self._extents = [(key, offset) for key, offset in zip(keys, offsets, strict=True) if offset >= 0]
         self.checksums: list[Callable[[], int]] = []
         """For each written chunk, a function that waits for its checksum."""
+
+    @property
+    def unwritten(self) -> int:
+        """How many chunks are left to write."""
+        return len(self._extents) - len(self.checksums)
 
     def next_batch(self, chunks_max: int) -> dict[bytes, int]:
         """The offsets of the next chunks to write, by key."""

@@ -53,6 +53,8 @@ class BatchWriter(NamedTuple):
     write: Callable[[Mapping[bytes, Any]], None]
     checksum_of: Callable[[bytes], int] | None = None
     """Returns the checksum of a written chunk by its key, if `write` computes that while it copies."""
+    is_flat: bool = False
+    """`write` gets each chunk as a 1-D byte tensor, which is ten times cheaper to make than the chunk's own tensors."""
 
 
 def part_view(

@@ -307,6 +307,8 @@ def connect_to(socket: str | os.PathLike[str] | None) -> Callable[[], Mesh]:
     def connect() -> Mesh:
         import kvmesh
 
-        return kvmesh.connect(socket, timeout_s=ENGINE_CONNECT_TIMEOUT_S)
+        mesh = kvmesh.connect(socket, timeout_s=ENGINE_CONNECT_TIMEOUT_S)
+        mesh._pool.stop_spinning()  # noqa: SLF001 - the engine needs the GIL more than a call needs 20 µs
+        return mesh
 
     return connect

@@ -342,7 +342,8 @@ def token_bytes(token_ids: Tokens) -> memoryview:
 
     if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
         raise NamespaceError(f"token ids must be a 1-D array of integers, not {tokens.dtype} of shape {tokens.shape}")
-    if tokens.size and (int(tokens.min()) < 0 or int(tokens.max()) > 0xFFFFFFFF):
+    may_overflow = tokens.size and tokens.dtype != np.uint32
+    if may_overflow and (int(tokens.min()) < 0 or int(tokens.max()) > 0xFFFFFFFF):
         raise NamespaceError("token ids must lie between 0 and 2^32-1")
     return np.ascontiguousarray(tokens, "<u4").view("u1").data
 

@@ -2,16 +2,22 @@
 
 vLLM carries them: a `StepPlan` to all workers with each step, and a `StepReport` back from each worker. The reports of
 several workers arrive as one, added up.
+
+With tensor parallelism, every worker unpickles the slices of all ranks in each step, in vLLM's own thread. So a
+`HeadSlice` defines a cheap ``__reduce__``, and the classes around it have no slots, which are slow to unpickle.
 """
 
 from __future__ import annotations
 
+import pickle
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from functools import cached_property
+from functools import cached_property, lru_cache
+from typing import Any
 
+from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.fetch.load_pace import LoadPace
 from kvmesh.keys.namespace import Namespace, parent_of
 from kvmesh.keys.namespace_set import AttentionWindow
@@ -116,7 +122,27 @@ class HeadSlice:
             return replace(self, keys=())
 
         parent = self.keys[first - 1] if first else (self.parent or parent_of(self.keys[0], b""))
-        return replace(self, keys=self.keys[first:end], parent=bytes(parent))
+        return HeadSlice(self.space, self.keys[first:end], self.byte_range, self.heads, bytes(parent))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """The keys become plain bytes. A worker takes their links from their order and from `parent`."""
+        keys = [*map(bytes, self.keys)]
+        return _unpickled_slice, (_pickled_space(self.space), keys, self.byte_range, self.heads, self.parent)
+
+
+def _unpickled_slice(pickled_space: bytes, *fields: Any) -> HeadSlice:
+    return HeadSlice(_unpickled_space(pickled_space), *fields)
+
+
+@lru_cache(SPACES_MAX)
+def _pickled_space(space: Namespace) -> bytes:
+    return pickle.dumps(space)
+
+
+@lru_cache(SPACES_MAX)
+def _unpickled_space(pickled: bytes) -> Namespace:
+    space: Namespace = pickle.loads(pickled)  # noqa: S301 - it comes from this engine's scheduler, as the plan does
+    return space
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,9 +159,14 @@ class LoadPart:
     slices: dict[int, tuple[HeadSlice, ...]] = field(default_factory=dict)
     """For each worker rank, the chunks and byte ranges from which that worker loads its KV heads."""
 
+    @property
+    def chunk_blocks(self) -> int:
+        """The number of blocks of one chunk, in each group."""
+        return len(self.block_ids[0]) // self.chunks
+
     def filled_block_ids(self, chunks: int) -> list[int]:
         """The blocks that the first `chunks` chunks fill."""
-        end = len(self.block_ids[0]) // self.chunks * chunks
+        end = self.chunk_blocks * chunks
         return [block for row in self.block_ids for block in row[:end] if block != NULL_BLOCK_ID]
 
 
@@ -171,7 +202,7 @@ class LoadJob:
         return len({block for part in parts for block in part.filled_block_ids(part.chunks)})
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SaveJob:
     """Store the chunks of one set of layers, unless vLLM reuses their blocks (`StepPlan.cancelled_saves`)."""
 
@@ -191,7 +222,7 @@ class SaveJob:
     this save's last chunk."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StepPlan:
     """What the workers start with one step."""
 

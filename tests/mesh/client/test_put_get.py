@@ -15,6 +15,7 @@ import torch
 
 import kvmesh
 from kvmesh.client import checksums
+from kvmesh.client.tensors import BatchWriter
 from tests.mesh.fetch.support import flip
 from tests.support.agents import MIB, LocalAgents
 from tests.support.chunks import SPACE, chain_of, leases, put, tensor
@@ -60,6 +61,24 @@ def test_large_chunk_checksums_are_verified_on_multiple_threads(
             assert all(torch.equal(next(views), want) for want in tensors[:3])
             with pytest.raises(kvmesh.CorruptChunkError, match="chunk 3 of this hit"):
                 next(views)
+
+
+@pytest.mark.usefixtures("checksum_threads")
+@pytest.mark.parametrize("group_chunks", [1, 2, 8])
+def test_batches_of_flat_chunks_are_stored_with_their_checksums(agents, monkeypatch, group_chunks):
+    monkeypatch.setattr(checksums, "PUT_GROUP_BYTES", group_chunks * SPACE.chunk_bytes)
+    agents.start("a")
+    mesh = agents.mesh("a")
+    chain = chain_of(SPACE, 8)
+    values = {key: tensor(SPACE, number) for number, key in enumerate(chain)}
+
+    def write(views):
+        for key, view in views.items():
+            view.copy_(values[key].view(-1).view(torch.uint8))
+
+    assert mesh.put(SPACE, dict.fromkeys(chain, BatchWriter(5, write, is_flat=True))).stored == 8
+    with mesh.get(SPACE, chain) as hit:
+        assert all(torch.equal(got, want) for got, want in zip(hit, values.values(), strict=True))
 
 
 def test_put_of_cached_chunks_counts_them_as_existing(agents: LocalAgents) -> None:

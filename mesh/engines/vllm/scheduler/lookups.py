@@ -129,7 +129,8 @@ class LookupClient:
             lookup.set_hit(self._count_loadable(mesh, lookup, lookup.writer_tp_size))  # kept if a later step fails
             if lookup.loadable_chunks < length:
                 self._try_other_sizes(mesh, lookup)
-            if lookup.tail_tokens:
+            # Only a handover saves a tail that follows no whole chunk.
+            if lookup.tail_tokens and (lookup.loadable_chunks or lookup.wait is not None):
                 self._count_tail(mesh, lookup)
             if lookup.loadable_chunks and lookup.asked_at - lookup.used_at >= USE_INTERVAL_S:
                 self._use(mesh, lookup)

@@ -195,7 +195,7 @@ class LoadStream:
         if count >= self._left(lane):
             return self._left(lane)
 
-        batch = self._caches[lane.kind].batch_chunks
+        batch = self._caches[lane.kind].batch_chunks(lane.part.chunk_blocks)
         return count // batch * batch or max(count, 1)
 
     def _open_piece(self, lane: _Lane, count: int, *, is_transient: bool) -> _Piece:
@@ -234,7 +234,7 @@ class LoadStream:
         lane = piece.lane
         cache = self._caches[lane.kind]
         part = lane.part
-        size = len(part.block_ids[0]) // part.chunks
+        size = part.chunk_blocks
 
         def copy(first: int, chunks: Sequence[torch.Tensor]) -> Callable[[], object]:
             if self.cancelled.is_set():
@@ -251,7 +251,7 @@ class LoadStream:
             skip = part.block_ids[0][start:end].count(NULL_BLOCK_ID)
             return cache.write(chunks, lane.source.heads, skip, [row[start + skip : end] for row in part.block_ids])
 
-        loaded = piece.load.copy_batches(cache.batch_chunks, copy)
+        loaded = piece.load.copy_batches(cache.batch_chunks(size), copy)
         self.counts["fetched_bytes"] += loaded.bytes_moved
         lane.good += loaded.count
         if loaded.count:

@@ -64,7 +64,6 @@ class PagedCache:
         views = [_heads_first(layer.view(torch.uint8), num_blocks) for layer in layers]
         self._rows = rows or [0] * len(layers)
 
-        self.batch_chunks = 1
         self.gpu: GpuBlocks | None = None
         if self.device.type != "cpu":
             staging = self._fit_batches(staging, num_blocks, chunk_blocks)
@@ -76,7 +75,7 @@ class PagedCache:
         self._asleep = False
 
     def _fit_batches(self, shared: StagingBuffers | None, num_blocks: int, chunk_blocks: int) -> StagingBuffers:
-        """Set `batch_chunks`. Returns the shared buffers, or new ones of a batch's size."""
+        """The shared buffers, or new ones that take a whole number of chunks, and no more than the cache has."""
         buffer_bytes = (shared or StagingBuffers()).buffer_bytes
         if self.head_bytes * chunk_blocks > buffer_bytes:
             raise UnsupportedModelError(
@@ -84,8 +83,16 @@ class PagedCache:
             )
 
         chunk_bytes = self.heads * self.layers * self.head_bytes * chunk_blocks
-        self.batch_chunks = max(min(buffer_bytes // chunk_bytes, num_blocks // chunk_blocks), 1)
-        return shared or StagingBuffers(min(self.batch_chunks * chunk_bytes, buffer_bytes))
+        chunks = max(min(buffer_bytes // chunk_bytes, num_blocks // chunk_blocks), 1)
+        return shared or StagingBuffers(min(chunks * chunk_bytes, buffer_bytes))
+
+    def batch_chunks(self, chunk_blocks: int) -> int:
+        """How many chunks of so many blocks one copy takes. The short chunks of a tail fit into a single one."""
+        if self.gpu is None:
+            return 1
+
+        chunk_bytes = self.heads * self.layers * self.head_bytes * chunk_blocks
+        return max(self.gpu.staging.buffer_bytes // chunk_bytes, 1)
 
     @property
     def layers(self) -> int:

@@ -52,6 +52,8 @@ all of the agent's memory."""
 ENGINE_THREADS_START_S: Final = 5.0
 """How long a new pool thread waits for the others to start."""
 
+_EMPTY_REPORT: Final = StepReport()
+
 log = logging.getLogger("vllm.kvmesh")
 
 
@@ -158,8 +160,10 @@ class MeshConnectorWorker:
     def take_report(self) -> StepReport | None:
         """The report for the scheduler side; None if it is empty."""
         with self._lock:
+            if self._report == _EMPTY_REPORT:
+                return None
             report, self._report = self._report, StepReport()
-        return report if report != StepReport() else None
+        return report
 
     def sleep(self) -> None:
         """Call before the KV cache's memory is released. Blocks until no thread uses that memory."""
@@ -278,6 +282,7 @@ class MeshConnectorWorker:
             cache.read(block_ids, [*views.values()])
             raise_if_cancelled()  # after the copy: vLLM overwrites the blocks only after `cancelled` is set
 
+        writer = BatchWriter(cache.batch_chunks(size), copy, is_flat=True)
         raise_if_cancelled()
         with self._link.use() as mesh:
             known = _known_chunks(mesh, save, heads)
@@ -285,7 +290,7 @@ class MeshConnectorWorker:
 
             linked: Sequence[bytes] = with_parents(keys, heads.parent)
             for first in range(known, len(keys), SAVE_CHUNKS_MAX):
-                chunks = dict.fromkeys(linked[first : first + SAVE_CHUNKS_MAX], BatchWriter(cache.batch_chunks, copy))
+                chunks = dict.fromkeys(linked[first : first + SAVE_CHUNKS_MAX], writer)
                 end = len(save.beside) - (len(keys) - first - len(chunks))
                 beside = save.beside[max(end - len(chunks) - BESIDE_CHUNKS, 0) : end] if save.beside else ()
                 result = mesh.put(

@@ -452,3 +452,47 @@ def test_without_the_self_test_a_broken_gpu_gives_wrong_bytes(
     gpu.runtime.faults.add("pinned uploads flip a byte")
     agents.start("a", memory=256 << 10, allocated=True)
     assert run_engines(1, drafter=False, asynchronous=False, connect=lambda: agents.mesh("a"))[0]
+
+
+def test_short_chunks_of_a_tail_are_saved_and_loaded_in_one_batch_each(agents):
+    agents.start("a", allocated=True)
+    layers = list(gpu.GpuTensor(torch.zeros(LAYERS, 32, HEADS, TOKENS, SIZE, dtype=torch.uint8)))
+    page_bytes = TOKENS * SIZE
+    staging = StagingBuffers(2 * 16 * LAYERS * HEADS * page_bytes)  # two whole chunks, as with Llama 8B
+    cache = PagedCache(layers, 32, chunk_blocks=16, staging=staging)
+    worker = MeshConnectorWorker(AgentLink(lambda: agents.mesh("a")), {0: cache}, 0)
+    _open_workers.append(worker)
+
+    space = Namespace(
+        model="m", revision="r", dtype="uint8", layers=LAYERS, kv_heads=HEADS, head_dim=4, layout="tail",
+        chunk_tokens=TOKENS, tensors={"pages": TensorSpec("uint8", (HEADS, LAYERS, 1, page_bytes))},
+    )  # fmt: skip
+    tail = HeadSlice(space, space.chain(range(15 * TOKENS)), None, (0, HEADS))
+    written = torch.randint(0, 256, (LAYERS, 15, HEADS, TOKENS, SIZE), dtype=torch.uint8)
+    for layer, values in zip(layers, written, strict=True):
+        layer.held[1:16] = values
+
+    worker.start_kv_transfers(StepPlan())
+    wait_until(cache.gpu.has_passed)
+    gpu.counts.clear()
+
+    worker.start_kv_transfers(StepPlan(saves=[SaveJob(1, 0, {0: tail}, [[*range(1, 16)]], 1.0, None)]))
+    wait_until(lambda: (report := worker.take_report()) and report.completed_saves)
+    part = LoadPart(15, [[*range(16, 31)]], False, {0: (tail,)})
+    worker.start_kv_transfers(StepPlan(loads=[LoadJob("r", {0: part}, True, 5.0)]))
+    wait_until(lambda: worker.take_finished_loads()[0])
+
+    assert (gpu.counts["kernels"], gpu.counts["waits"]) == (2, 2)
+    assert torch.equal(torch.stack([layer.held[16:31] for layer in layers]), written)
+
+
+def test_adjacent_chunks_take_one_copy_unless_a_registered_region_ends_between_them(agents, monkeypatch):
+    monkeypatch.setattr(cuda, "STEP_BYTES", 1000)
+    agents.start("a")
+    with agents.mesh("a")._connection() as connection:
+        pinned = connection.arenas.pinned
+
+    host = cuda._pieces(pinned, [(0, 400), (400, 400), (800, 400), (1200, 400), (1700, 100), (1600, 100)])
+
+    spans = [(piece.data_ptr() - pinned.address, piece.nbytes) for piece in host.pieces]
+    assert spans == [(0, 1000), (1000, 600), (1700, 100), (1600, 100)]

@@ -1,16 +1,22 @@
-"""The connector's overhead per vLLM scheduler step: planning saves for decoding requests, and waiting for lookups."""
+"""The connector's overhead per vLLM scheduler step: planning saves, lookups, and the plan's way to the workers."""
 
+import os
+import pickle
 import types
 
 import pytest
 
+from kvmesh.client import connection
+from kvmesh.engines import link
 from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.vllm.messages import HeadSlice, SaveJob, StepPlan
 from kvmesh.engines.vllm.scheduler import lookup_wait
 from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.saves import SavePlanner
 from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
 from tests.mesh.engines.vllm.pool import MODELS
 from tests.mesh.engines.vllm.simulated_vllm import CHUNK
+from tests.support.content import space_of
 
 __all__ = ["fake_mesh", "start"]
 
@@ -85,3 +91,43 @@ def test_scheduler_waits_longer_for_a_new_lookup_if_few_requests_run(monkeypatch
     for _ in range(3):
         waiter.wait_for(lookup, running)
     assert waits == pytest.approx([wait_s, 0, 0], abs=1e-9), "the bound is for all requests of a step together"
+
+
+def test_prompt_without_a_hit_takes_one_lookup(start, fake_mesh):
+    engine = start(tails=True)
+
+    engine.ask(text(3 * CHUNK + 5), 1)
+    engine.wait_lookups()
+
+    assert fake_mesh.lookups == 1
+
+
+def test_workers_unpickle_each_namespace_once():
+    space = space_of(4096)
+    heads = HeadSlice(space, space.chain(range(3 * space.chunk_tokens)), (0, 2048), (0, 1)).piece(1, 3)
+    plan = StepPlan(saves=[SaveJob(1, 0, {0: heads}, [[1, 2]], 1.0, None, label="a label")])
+
+    first, second = (pickle.loads(pickle.dumps(plan)) for _ in range(2))
+
+    assert first == second == plan
+    assert first.saves[0].slices[0].space is second.saves[0].slices[0].space
+
+
+def test_engine_does_not_busy_wait_for_its_agent(agents, monkeypatch):
+    agents.start("a")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
+    monkeypatch.setattr(link, "ENGINE_CONNECT_TIMEOUT_S", 60.0)
+    space = space_of(4096)
+    chain = space.chain(range(space.chunk_tokens))
+
+    with link.connect_to(agents.mesh("a").socket)() as mesh:
+        spins = []
+        monkeypatch.setattr(connection._spin_wait, "wait", lambda *_: spins.append(1))
+        with mesh._connection():  # so that a second connection is opened
+            mesh._pool.put_back(mesh._pool.take())
+        spins.clear()  # handshakes do not matter
+
+        with mesh.get(space, chain):
+            mesh.lookup(space, chain)
+
+    assert not spins
