@@ -288,11 +288,15 @@ test-workflows: $(MADE)/actionlint ## check the GitHub workflows with actionlint
 	@.venv/actionlint/bin/actionlint .github/workflows/*.yaml
 
 ##@ Measure
-.PHONY: bench bench-serving replay-tables
+.PHONY: bench bench-connectors bench-serving replay-tables
 
 bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## the micro-benchmarks, each beside its baseline
 	@echo "==> bench: each figure beside a baseline measured in the same run" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" KVMESH_VLLM="$(wildcard .venv/vllm/bin/python)" $(BIN)/python -m benchmarks $(ARGS)
+
+bench-connectors: $(addprefix $(MADE)/,demo package releases serving) ## each connector's CPU and GIL time in vLLM
+	@echo "==> bench-connectors: kvmesh, vLLM's offloading and LMCache on vLLM's scheduler" >&2
+	@$(BIN)/python -m benchmarks.engines.cost $(ARGS)
 
 bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM under load, with kvmesh and its rivals
 	@echo "==> bench-serving: $(VLLM) with kvmesh, its own offloading, LMCache, Mooncake and Dynamo" >&2

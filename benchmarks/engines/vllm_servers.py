@@ -6,11 +6,8 @@ GPU host has cores to spare. ``make test-vllm`` installs vLLM; ``KVMESH_VLLM`` n
 
 from __future__ import annotations
 
-import json
-import os
 import random
 import statistics
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -22,7 +19,6 @@ from benchmarks.engines.crossover import model_folder
 from benchmarks.support.agents import Agent, agents
 from benchmarks.support.cores import READING
 from benchmarks.support.figures import Figure, Skip, main, samples
-from benchmarks.support.package_path import LINKS
 from tests.support.gemma import gemma
 from tests.support.waiting import wait_until
 from tests.vllm.servers import PYTHON, Server, Servers
@@ -39,8 +35,6 @@ PROMPTS = 32
 SHORT_TOKENS = 300
 ROUNDS_MAX = 5
 """The limit on benchmark rounds, since one round takes half a minute."""
-DECODING = 256
-STEP_SHARE_MAX = 0.08
 TITLE = "engines: vLLM with the connector"
 
 
@@ -60,22 +54,6 @@ def windows(rounds: int) -> list[Figure]:
     computed, loaded, _ = _shared(rounds, LONG_TOKENS, LONG_CACHE, lambda: gemma(PYTHON))
     name = f"TTFT, {LONG_TOKENS}-token prompt, Gemma 3, remote cache hit"
     return [Figure(name, loaded, "s", "full prefill", computed, goal_ratio=5)]
-
-
-def steps(_rounds: int) -> list[Figure]:
-    """The CPU time in µs that the connector adds to a decode step, as `benchmarks.engines.step_cost` measures it."""
-    if not PYTHON:
-        raise Skip("vLLM is not installed: make test-vllm-classes")
-    environment = os.environ | {"PYTHONPATH": f"{LINKS}:{Path(__file__).parents[2]}"}
-    command = [PYTHON, "-m", "benchmarks.engines.step_cost", str(DECODING)]
-    spent_us = json.loads(subprocess.check_output(command, env=environment, text=True).splitlines()[-1])
-    return [
-        Figure(
-            f"CPU time of the connector's {side} side in a step of {DECODING} decoding requests", spent_us[side], "µs",
-            "vLLM's scheduler", spent_us["vllm"], goal_ratio=1 / STEP_SHARE_MAX,
-        )
-        for side in ("scheduler", "worker")
-    ]  # fmt: skip
 
 
 def _shared(
@@ -169,4 +147,4 @@ def _prompt(tokens: int) -> list[int]:
 
 
 if __name__ == "__main__":
-    main({"steps": steps, "sharing": sharing, "windows": windows, "overhead": overhead}, TITLE)
+    main({"sharing": sharing, "windows": windows, "overhead": overhead}, TITLE)
