@@ -46,10 +46,9 @@ SGLANG := sglang==0.5.23
 # Every supported release. Only their Python source is kept, which tests read and do not import.
 RELEASES := vllm==0.32.0 vllm==0.33.0 vllm==0.34.0 vllm==0.35.0 vllm==0.36.0 sglang==0.5.23 sglang==1.0.1
 RELEASE_FOLDERS := $(foreach pin,$(RELEASES),.venv/releases/$(subst ==,-,$(pin))/$(firstword $(subst ==, ,$(pin))))
-# The benchmarks' baselines: Python packages, and Debian's Redis and nginx with the libraries that all of them need.
-BASELINES := hiredis==3.5.0 mooncake-transfer-engine-non-cuda==0.3.13.post1
-BASELINES_DEBIAN := redis-server redis-tools libjemalloc2 liblzf1 libatomic1 libibverbs1 libnl-3-200 libnl-route-3-200 \
-	libnuma1 nginx libpcre2-8-0
+# The benchmarks' baselines: Python packages, and Debian's nginx, with the libraries that all of them need.
+BASELINES := mooncake-transfer-engine-non-cuda==0.3.13.post1
+BASELINES_DEBIAN := libatomic1 libibverbs1 libnl-3-200 libnl-route-3-200 libnuma1 nginx libpcre2-8-0
 # The rivals of the serving benchmark, and what they need beyond vLLM's environment. They are installed without their
 # other dependencies, which are built for CUDA.
 # Mooncake 0.3.14 is only published for CUDA. It runs without a GPU, given CUDA's runtime and the stub of its driver.

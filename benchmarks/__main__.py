@@ -47,7 +47,10 @@ SECTIONS = {
 }
 """The benchmarks of ``make bench``: heading in benchmarks/README.md -> name for ``--only`` -> module."""
 MODULES = {name: module for section in SECTIONS.values() for name, module in section.items()}
-IN_MANUAL = ("matching next tokens", "KL", "of ", "TTFT of MeshModel", "CPU time for a streamed", "a decision among")
+IN_MANUAL = (
+    "matching next tokens", "KL", "of ", "TTFT of MeshModel", "CPU time for a streamed", "a decision among",
+    "encrypted reader", "encrypted holder", "clear reader", "clear holder", "disk read", "put and write",
+)  # fmt: skip
 """Name prefixes of the results that docs/rag.md and docs/performance.md have instead of the README."""
 
 

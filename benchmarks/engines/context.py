@@ -8,21 +8,15 @@ bandwidths are scaled down by the same factor.
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.support.figures import Figure, Skip, main
-from tests.compat import old
+from benchmarks.support.figures import Figure, main
 
 TITLE: Final = "context: prompts of up to a million tokens at TP 8, with real counts and tiny chunks"
-RELEASE: Final = "121deb4f"
-"""The baseline for the scheduler's CPU time: 0.4.0, the oldest release whose modules `long_engine` can import."""
 HIT_GOAL: Final = 98.0
-TURNS_MAX: Final = 5
 REMOTE_CASES: Final = {
     "the reader's memory holds half of it": (52_400, 10, 30),
     "it takes 45 s to load, and 150 s to prefill": (262_000, 45, 150),
@@ -31,18 +25,10 @@ REMOTE_CASES: Final = {
 """For each condition of a hit from a peer, the arguments of `context_cases.remote_hit`."""
 
 
-def _case(name: str, *arguments: float, release: str = "") -> Any:
+def _case(name: str, *arguments: float) -> Any:
     """Run one of `context_cases` in a process of its own."""
-    with tempfile.TemporaryDirectory() as folder:
-        if release and subprocess.run(["git", "-C", old.ROOT, "cat-file", "-e", release], check=False).returncode:
-            raise Skip(f"this clone lacks the commit {release}")
-        released = [old.environment(Path(folder), release)["PYTHONPATH"]] if release else []
-
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join([*released, str(old.ROOT)])}
-        command = [sys.executable, "-m", "benchmarks.engines.context_cases", name, *map(str, arguments)]
-        return json.loads(
-            subprocess.run(command, check=True, stdout=subprocess.PIPE, cwd=folder, env=environment).stdout
-        )
+    command = [sys.executable, "-m", "benchmarks.engines.context_cases", name, *map(str, arguments)]
+    return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE, cwd=Path(__file__).parents[2]).stdout)
 
 
 def _hit(name: str, share: float) -> Figure:
@@ -68,21 +54,6 @@ def _price(_rounds: int) -> list[Figure]:
     return [_hit("remote hit of 1M tokens that loads slower than a short prompt prefills", _case("slow_load"))]
 
 
-def _turns(rounds: int) -> list[Figure]:
-    ours, released = (_case("turn_cpu", min(rounds, TURNS_MAX), release=release) for release in ("", RELEASE))
-    return [
-        Figure(
-            f"CPU time in the scheduler's process for a {name} of 1M tokens",
-            1e3 * ours[where],
-            "ms",
-            f"kvmesh {RELEASE}",
-            1e3 * released[where],
-            goal_ratio=0.9,
-        )
-        for where, name in (("gpu", "GPU hit"), ("local", "local hit"))
-    ]
-
-
 def _saves(_rounds: int) -> list[Figure]:
     figures = []
     for has_disk, how in enumerate(("", ", with --disk")):
@@ -93,4 +64,4 @@ def _saves(_rounds: int) -> list[Figure]:
 
 
 if __name__ == "__main__":
-    main({"disk": _disk, "remote": _remote, "price": _price, "turns": _turns, "saves": _saves}, TITLE)
+    main({"disk": _disk, "remote": _remote, "price": _price, "saves": _saves}, TITLE)

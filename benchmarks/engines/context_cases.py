@@ -8,7 +8,6 @@ connector modules can be measured too.
 from __future__ import annotations
 
 import json
-import statistics
 import sys
 import tempfile
 import time
@@ -127,23 +126,6 @@ def slow_load() -> float:
         engine.answer(short)
         engine.answer(text(SHORT, 2))
         return engine.answer(prompt).hit
-
-
-def turn_cpu(rounds: int) -> dict[str, float]:
-    """The connector's median CPU seconds in the scheduler process for one chat turn after a million tokens of history.
-    Returns "gpu" for a history in the GPU prefix cache, and "local" for a history loaded from the local agent."""
-    tokens = text(MILLION + 2 * rounds * TURN)
-    spent = dict[str, list[float]](gpu=[], local=[])
-    with _node(len(tokens)) as agent, closing(LongEngine(agent.mesh.socket, len(tokens), pace=LLAMA_70B)) as engine:
-        engine.answer(tokens[:MILLION])
-        for known, where in zip(range(MILLION, len(tokens), TURN), [*spent] * rounds, strict=True):
-            time.sleep(1.0)
-            before_s = engine.scheduler_cpu_s
-            request = engine.answer(tokens[: known + TURN], gpu_tokens=known if where == "gpu" else 0)
-            time.sleep(1.0)  # wait for the connector's background threads, so that their CPU time is counted
-            if where == "gpu" or request.hit > 0.99:
-                spent[where].append(engine.scheduler_cpu_s - before_s)
-    return {where: statistics.median(seconds) for where, seconds in spent.items()}
 
 
 def _cpu_s(agent: Agent) -> float:

@@ -196,16 +196,12 @@ class BusyFleet:
 
 
 def _decisions(rounds: int) -> list[Figure]:
-    fleets = [BusyFleet(1, 8), BusyFleet(ENGINES // 8, 8), BusyFleet(8, 1), BusyFleet(ENGINES, 1)]
+    fleets = [BusyFleet(1, 8), BusyFleet(ENGINES // 8, 8)]
     times = [[fleet.decision_s() for fleet in fleets] for _ in range(rounds + 1)]
-    few, many, few_hosts, many_hosts = (1e3 * statistics.median(samples) for samples in zip(*times[1:], strict=True))
+    few, many = (1e3 * statistics.median(samples) for samples in zip(*times[1:], strict=True))
 
-    name = f"a decision among {ENGINES} engines"
-    goal = round(1 / 3, 2)
-    return [
-        Figure(f"{name}, 8 a host", many, "ms", "among 8", few, goal_ratio=goal),
-        Figure(f"{name}, one a host", many_hosts, "ms", "among 8", few_hosts, goal_ratio=goal),
-    ]
+    name = f"a decision among {ENGINES} engines, 8 a host"
+    return [Figure(name, many, "ms", "among 8", few, goal_ratio=round(1 / 3, 2))]
 
 
 async def _idle(_rounds: int) -> list[Figure]:

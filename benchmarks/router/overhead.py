@@ -28,18 +28,8 @@ import psutil  # type: ignore[import-untyped]
 from benchmarks.router import large_fleet
 from benchmarks.router.stub_engine import END
 from benchmarks.support.agents import Agent, agents, node_flags, space
-from benchmarks.support.figures import Figure, Skip, in_turns, main, percentile
+from benchmarks.support.figures import Figure, Skip, main, percentile
 from benchmarks.transfer.wire_baselines import FOLDER
-from kvmesh.discovery import ClusterMap
-from kvmesh.discovery.packing import TIER_BITS
-from kvmesh.keys import descriptions
-from kvmesh.router.engine import Attempt
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.server import Proxy
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.settings import RouterSettings
 from kvmesh.transport.limits import MIB
 from tests.support.ports import free_port
 
@@ -56,9 +46,6 @@ WARM: Final = 30_000
 """Requests before memory growth is measured. They fill the router's bounded table for prefix breaks."""
 AT_ONCE: Final = 16
 GROWTH_MIB: Final = 5.0
-NODES: Final = 64
-CHUNKS: Final = 100
-GOAL_US: Final = 300.0
 START_TIMEOUT_S: Final = 20.0
 NGINX_CONF = """
 worker_processes 1; daemon off; pid {folder}/pid; error_log stderr crit; user root;
@@ -291,31 +278,6 @@ def memory(_rounds: int) -> list[Figure]:
     return [Figure(f"memory growth after {MANY:,} requests", max(grown, 0.0), "MiB", goal=GROWTH_MIB)]
 
 
-def decisions(rounds: int) -> list[Figure]:
-    """The time of a routing decision, excluding the hashing of chunk keys."""
-    random = Random(0)
-    tokens = [random.randrange(100_000) for _ in range(CHUNKS * SPACE.chunk_tokens)]
-    keys = SPACE.chain(tokens)
-    names = [f"n{number}" for number in range(NODES)]
-    cluster = ClusterMap(random=random)
-    for number, name in enumerate(names[::2]):
-        cluster.open(name).admit(keys[: CHUNKS - number // 4], bytes(16), 1 << 20, TIER_BITS["ram"])
-
-    paths = {name: random.uniform(1e9, 1e10) for name in names}
-    serves = {"m": descriptions.namespace_to_json(SPACE).decode()}
-    no_session: Any = None  # no HTTP session is needed: choosing an engine does no I/O
-    engines = EnginePool(no_session, [(name, f"http://{name}") for name in names])
-    engines.loads = {name: NodeLoad(random.uniform(0, 50_000), 12_000.0, paths, serves) for name in names}
-    for engine in engines.all():
-        engine.models = {"m"}
-        Attempt(engine, "m")
-
-    proxy = Proxy(engines, PromptRouter(cluster), lambda *_: None, no_session, RouterSettings())
-    request = InferenceRequest("m", "", tokens)
-    total, chain = in_turns(lambda: proxy.select(request, ()), lambda: SPACE.chain(tokens), rounds=20 * rounds)
-    return [Figure(f"routing decision, {NODES} nodes, {CHUNKS} chunks", 1e6 * (total - chain), "µs", goal=GOAL_US)]
-
-
 if __name__ == "__main__":
-    sections = {"latency": latency, "breaks": breaks, "streams": streams, "memory": memory, "decisions": decisions}
+    sections = {"latency": latency, "breaks": breaks, "streams": streams, "memory": memory}
     main(sections | large_fleet.SECTIONS, TITLE)

@@ -20,8 +20,6 @@ class Cost(NamedTuple):
 
     cpu_s: float
     gil_s: float
-    loop_s: float
-    """The GIL hold time of the main thread alone, which runs an agent's event loop."""
 
 
 class GilMeter:
@@ -52,10 +50,10 @@ class GilMeter:
             with suppress(OSError):  # the thread may have exited since /proc was listed
                 cpu_ns += int((thread / "schedstat").read_text().split()[0])
 
-        thread_ids, held_ns, _ = np.fromfile(self._folder / str(pid), np.int64).reshape(-1, 3).T
-        return Cost(cpu_ns / 1e9, held_ns.sum() / 1e9, held_ns[thread_ids == pid].sum() / 1e9)
+        _, held_ns, _ = np.fromfile(self._folder / str(pid), np.int64).reshape(-1, 3).T
+        return Cost(cpu_ns / 1e9, held_ns.sum() / 1e9)
 
 
 def median(costs: list[Cost]) -> Cost:
-    """The median CPU, GIL and event loop times of `costs`, excluding the first sample (the warm-up round)."""
+    """The median CPU and GIL times of `costs`, excluding the first sample (the warm-up round)."""
     return Cost(*np.median(costs[1:], axis=0).tolist())

@@ -1,4 +1,4 @@
-"""The server and reader processes of the transfer baselines: raw TCP, ZeroMQ, Mooncake and NIXL, without kvmesh.
+"""The server and reader processes of the transfer baselines: raw TCP, Mooncake and NIXL, without kvmesh.
 
     python -m benchmarks.transfer.baseline_servers KIND CHUNK_BYTES COUNT [BENCH_FOLDER]
 
@@ -40,30 +40,6 @@ def raw(chunk_bytes: int, count: int, _: str) -> None:
             while connection.recv(1):
                 for offset in range(0, chunk_bytes * count, chunk_bytes):
                     connection.sendall(payload[offset : offset + chunk_bytes])
-
-
-def zmq_echo(chunk_bytes: int, count: int, _: str, *, curve: bool = False) -> None:
-    """Run a ZeroMQ server that replies to each request with `count` frames of `chunk_bytes`, until an empty request."""
-    import zmq
-
-    payload = pattern(chunk_bytes).tobytes()
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
-        key = b""
-        if curve:
-            key, router.curve_secretkey = zmq.curve_keypair()
-            router.curve_server = True
-        port = router.bind_to_random_port("tcp://127.0.0.1")
-        _print_json({"port": port, "key": key.decode()})
-        while True:
-            identity, request = router.recv_multipart()
-            if not request:
-                return
-            router.send_multipart([identity, *[payload] * count], copy=False)
-
-
-def zmq_curve(chunk_bytes: int, count: int, folder: str) -> None:
-    """Run the ZeroMQ server `zmq_echo` with libzmq's CURVE encryption."""
-    zmq_echo(chunk_bytes, count, folder, curve=True)
 
 
 def mooncake_serve(chunk_bytes: int, count: int, folder: str) -> None:
@@ -159,8 +135,6 @@ def _print_json(document: dict[str, Any]) -> None:
 
 KINDS = {
     "raw": raw,
-    "zmq": zmq_echo,
-    "zmq-curve": zmq_curve,
     "mooncake-serve": mooncake_serve,
     "mooncake-read": mooncake_read,
     "nixl-serve": nixl_serve,

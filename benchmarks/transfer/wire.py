@@ -1,6 +1,6 @@
 """Fetching chunks from peers: ``python -m benchmarks.transfer.wire [--json] [--rounds N] [--only SECTION]…``.
 
-Measures transfer throughput, latency and memory overhead, with baselines from the same run; benchmarks/README.md
+Measures transfer throughput and memory overhead, with baselines from the same run; benchmarks/README.md
 explains the results. Everything runs on one machine: agents are processes, and the network is loopback.
 """
 
@@ -14,9 +14,7 @@ SECTIONS: dict[str, Section] = {
     "sealed": wire_encrypted.bulk,
     "tcp": wire_bulk.tcp,
     "shm": wire_bulk.shm,
-    "sealed-calls": wire_encrypted.calls,
     "strangers": wire_encrypted.with_unauthenticated_peers,
-    "latency": wire_cost.latency,
     "two-holders": wire_many.two_holders,
     "readers": wire_many.readers,
     "readers-together": wire_many.readers_together,

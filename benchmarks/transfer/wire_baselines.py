@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, Any
@@ -26,12 +23,9 @@ import numpy as np
 from benchmarks.support.cores import READING, SERVING, on
 from benchmarks.support.figures import Call, Skip
 from benchmarks.transfer.baseline_servers import pattern
-from tests.support.ports import free_port
 
 FOLDER = Path(__file__).parents[2] / ".venv" / "bench"
 """The directory where ``make bench`` installs baselines such as Mooncake, separate from kvmesh's dependencies."""
-START_TIMEOUT_S = 20.0
-REDIS_BUFFER_BYTES = 1 << 20
 
 
 @contextmanager
@@ -51,49 +45,6 @@ def raw_tcp(chunk_bytes: int, count: int) -> Iterator[Call]:
 
             yield receive
         _check(np.frombuffer(into, np.uint8))
-
-
-@contextmanager
-def redis_mget(chunk_bytes: int, count: int) -> Iterator[Call]:
-    """Baseline: read all chunks with one MGET from a new redis-server without persistence. hiredis parses the reply.
-
-    The socket is read a MiB at a time straight into hiredis: faster than redis-py, which reads 64 KiB.
-    """
-    server = shutil.which("redis-server") or shutil.which("redis-server", path=FOLDER / "debian" / "usr" / "bin")
-    if server is None:
-        raise Skip("there is no redis-server: make bench unpacks one where apt has it")
-    need_package("hiredis")
-    hiredis = import_module("hiredis")
-
-    port = free_port()
-    command = [server, "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
-    with _process([*command, "--loglevel", "warning"], SERVING, stdout=subprocess.DEVNULL) as process:
-        connection = _connect(port, process)
-        with connection:
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            reader = hiredis.Reader()
-            buffer = bytearray(REDIS_BUFFER_BYTES)
-
-            def ask(*words: bytes) -> Any:
-                connection.sendall(hiredis.pack_command(words))
-                while (answer := reader.gets()) is False:
-                    read = connection.recv_into(buffer)
-                    if not read:
-                        raise EOFError("redis-server closed the connection")
-                    reader.feed(buffer, 0, read)
-                return answer
-
-            keys = [b"%d" % index for index in range(count)]
-            value = pattern(chunk_bytes).tobytes()
-            for key in keys:
-                assert ask(b"SET", key, value) == b"OK"
-
-            def mget() -> None:
-                values = ask(b"MGET", *keys)
-                assert len(values) == count
-
-            assert ask(b"MGET", *keys)[-1] == value
-            yield mget
 
 
 @contextmanager
@@ -152,33 +103,6 @@ def memcpy(chunk_bytes: int, count: int) -> Iterator[Call]:
 
 
 @contextmanager
-def zmq_round_trip(size: int, count: int = 1, *, curve: bool = False) -> Iterator[Call]:
-    """Baseline: a ZeroMQ DEALER sends a request to a ROUTER in another process, which replies with `count` frames of
-    `size` bytes. With `curve`, libzmq encrypts the connection."""
-    import zmq
-
-    kind = "zmq-curve" if curve else "zmq"
-    with (
-        _baseline_process(kind, size, count) as (_, ready),
-        zmq.Context() as context,
-        context.socket(zmq.DEALER) as dealer,
-    ):
-        dealer.linger = 0
-        if curve:
-            dealer.curve_publickey, dealer.curve_secretkey = zmq.curve_keypair()
-            dealer.curve_serverkey = ready["key"].encode()
-        dealer.connect(f"tcp://127.0.0.1:{ready['port']}")
-
-        def ask() -> None:
-            dealer.send(b"x" * 64)
-            assert sum(len(frame) for frame in dealer.recv_multipart(copy=False)) == size * count
-
-        yield ask
-        dealer.linger = 1000
-        dealer.send(b"")
-
-
-@contextmanager
 def _baseline_process(
     kind: str, chunk_bytes: int, count: int, cores: Collection[int] = SERVING
 ) -> Iterator[tuple[subprocess.Popen[str], dict[str, Any]]]:
@@ -231,18 +155,6 @@ def need_package(name: str) -> None:
         sys.path.append(str(FOLDER))
     if find_spec(name) is None:
         raise Skip(f"the package {name} is not installed, nor in {FOLDER}: make bench installs it where possible")
-
-
-def _connect(port: int, process: subprocess.Popen[str]) -> socket.socket:
-    """Connect to the newly started redis-server, retrying until it listens. Raises `Skip` on its exit or a timeout."""
-    deadline = time.monotonic() + START_TIMEOUT_S
-    while True:
-        try:
-            return socket.create_connection(("127.0.0.1", port))
-        except ConnectionRefusedError:
-            if process.poll() is not None or time.monotonic() > deadline:
-                raise Skip(f"redis-server does not respond on port {port}") from None
-            time.sleep(0.02)
 
 
 def _check(received: np.ndarray[Any, Any]) -> None:

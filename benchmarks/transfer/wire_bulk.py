@@ -13,7 +13,7 @@ import kvmesh
 from benchmarks.support.agents import ZMQ_ONLY, Agent, agents, chunks, space, wait_until_known
 from benchmarks.support.cores import ALL, READING, SERVING, on
 from benchmarks.support.figures import Call, Figure, Prepared, Skip, rated, skipped
-from benchmarks.transfer.wire_baselines import memcpy, mooncake, nixl, raw_tcp, redis_mget
+from benchmarks.transfer.wire_baselines import memcpy, mooncake, nixl, raw_tcp
 
 KIB = 1 << 10
 MIB = 1 << 20
@@ -25,10 +25,9 @@ Baseline = Callable[[int, int], AbstractContextManager[Call]]
 
 
 def tcp(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """Agent-to-agent throughput of 4 MiB chunks over TCP, compared with a raw socket, Redis, Mooncake and NIXL."""
+    """Agent-to-agent throughput of 4 MiB chunks over TCP, compared with a raw socket, Mooncake and NIXL."""
     baselines: list[tuple[str, Baseline, float]] = [
         ("one raw TCP connection, recv_into", raw_tcp, 0.9),
-        ("redis-server, MGET by hiredis", redis_mget, 4.0),
         ("Mooncake's transfer engine over TCP", mooncake, 1.2),
         ("NIXL's own read, UCX tcp", nixl, 1.2),
     ]

@@ -1,4 +1,4 @@
-"""The overhead of remote reads: the latency of a single chunk, and the memory of a large read."""
+"""The memory overhead of a large remote read."""
 
 from __future__ import annotations
 
@@ -6,32 +6,14 @@ import threading
 from pathlib import Path
 
 from benchmarks.support.agents import ZMQ_ONLY, agents, chunks, space, wait_until_known
-from benchmarks.support.figures import Figure, percentile, samples
-from benchmarks.transfer.wire_baselines import zmq_round_trip
-from benchmarks.transfer.wire_bulk import CHUNK, fetching, size_words
+from benchmarks.support.figures import Figure
 
 KIB = 1 << 10
 MIB = 1 << 20
-GETS_A_ROUND = 32
-LATENCY_RATIO_GOAL = 0.8
 MEMORY_GOAL_MIB = 64.0
 MEMORY_TOTALS = (256 * MIB, 1024 * MIB)
 MEMORY_READS = 3
 SAMPLE_INTERVAL_S = 0.001
-
-
-def latency(rounds: int, chunk_bytes: int = CHUNK) -> list[Figure]:
-    """The median and p99 latency of fetching one chunk from a peer, compared with a bare ZeroMQ round trip."""
-    against = "a bare ZeroMQ round trip of the same bytes"
-    with fetching(chunk_bytes, 1, ZMQ_ONLY, apart=True) as get, zmq_round_trip(chunk_bytes) as ask:
-        times = samples(get, ask, rounds=rounds * GETS_A_ROUND)
-
-    def figure(statistic: str, share: float, goal: float | None = None) -> Figure:
-        ours, bare = (percentile(seconds, share) * 1e6 for seconds in times)
-        name = f"get of one remote chunk of {size_words(chunk_bytes)}, {statistic}"
-        return Figure(name, ours, "µs", against, bare, goal_ratio=goal)
-
-    return [figure("median", 0.5, LATENCY_RATIO_GOAL), figure("p99", 0.99)]
 
 
 def memory(rounds: int, totals: tuple[int, ...] = MEMORY_TOTALS) -> list[Figure]:

@@ -71,29 +71,27 @@ def two_holders(
 def readers(
     rounds: int, total: int = READERS_TOTAL, nodes: int = NODES, gets: int = GETS_PER_NODE, chunk_bytes: int = MIB
 ) -> list[Figure]:
-    """Total throughput and fairness when `nodes` nodes each run `gets` concurrent fetches from one source node.
+    """Fairness when `nodes` nodes each run `gets` concurrent fetches from one source node.
 
-    Every fetch reads different chunks. The throughput baseline is a single fetch of the same total size. Fairness
-    compares the throughput of each round's slowest and fastest fetch, both timed from their common start.
+    Every fetch reads different chunks. This compares the throughput of each round's slowest and fastest fetch, both
+    timed from their common start.
     """
     namespace = space(chunk_bytes)
     chunks_per_get = total // (nodes * gets * chunk_bytes)
     names = ["holder", *(f"reader-{number}" for number in range(nodes))]
-    with agents(names, memory=_memory(3 * total), transports=ZMQ_ONLY) as (holder, *reading):
+    with agents(names, memory=_memory(2 * total), transports=ZMQ_ONLY) as (holder, *reading):
         # Give each reading node different chunks. Otherwise readers could fetch from each other, bypassing the source.
-        shared, whole = (chunks(namespace, chunks_per_get * nodes * gets, first) for first in (0, 10_000_000))
-        for values in (shared, whole):
-            assert holder.mesh.put(namespace, values, pin=True).stored == len(values)
-            for agent in reading:
-                wait_until_known(agent.mesh, list(values))
+        values = chunks(namespace, chunks_per_get * nodes * gets)
+        keys = list(values)
+        assert holder.mesh.put(namespace, values, pin=True).stored == len(keys)
+        for agent in reading:
+            wait_until_known(agent.mesh, keys)
 
         # `Mesh.get` accepts keys from the middle of a prompt, so each fetch takes a slice of one prompt's chunk keys.
-        keys = list(shared)
         parts = [keys[first_key : first_key + chunks_per_get] for first_key in range(0, len(keys), chunks_per_get)]
         concurrent = ConcurrentGets(
             namespace, [(agent.mesh, part) for agent, part in zip(reading * gets, parts, strict=True)]
         )
-        alone = _fetch(reading[0].mesh, namespace, list(whole))
         durations: list[list[float]] = []
 
         def forget() -> None:
@@ -104,27 +102,21 @@ def readers(
         def together() -> None:
             durations.append(concurrent.read())
 
-        many_s, one_s = samples(Prepared(together, forget), alone, rounds=rounds)
+        samples(Prepared(together, forget), rounds=rounds)
 
-    size = len(whole) * chunk_bytes
+    size = len(keys) * chunk_bytes
     where = f"{nodes} nodes, {gets} gets each" if nodes > 1 else "all on one peer"
     name = f"{nodes * gets} readers of one node ({where}), {size // MIB} MiB"
     slowest, fastest = (
         statistics.median(size / nodes / gets / pick(row) for row in durations[1:]) for pick in (max, min)
     )
     return [
-        Figure(
-            f"{name}: all together", size / statistics.median(many_s) / 1e9, "GB/s", "one reader of as many bytes",
-            size / statistics.median(one_s) / 1e9, goal_ratio=RATIO_GOAL,
-        ),
-        Figure(
-            f"{name}: the slowest", slowest / 1e9, "GB/s", "the fastest", fastest / 1e9, goal_ratio=FAIRNESS_GOAL
-        ),
-    ]  # fmt: skip
+        Figure(f"{name}: the slowest", slowest / 1e9, "GB/s", "the fastest", fastest / 1e9, goal_ratio=FAIRNESS_GOAL)
+    ]
 
 
 def readers_together(rounds: int) -> list[Figure]:
-    """Throughput and fairness of 32 concurrent fetches by a single node, as for an engine with many requests."""
+    """Fairness of 32 concurrent fetches by a single node, as for an engine with many requests."""
     return readers(rounds, nodes=1, gets=NODES * GETS_PER_NODE)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -39,7 +38,7 @@ def simulated_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def test_wire_benchmark_has_all_data_plane_sections() -> None:
-    names = {"tcp", "shm", "latency", "two-holders", "readers", "readers-together", "memory"}
+    names = {"tcp", "shm", "two-holders", "readers", "readers-together", "memory"}
     assert set(wire.SECTIONS) >= names
 
 
@@ -54,26 +53,22 @@ def test_key_benchmark_has_values_and_baselines() -> None:
     [
         (lambda rounds: local.copies(rounds, count=4), 2),
         (lambda rounds: local.leases(rounds, count=4), 4),
-        (lambda rounds: wire_cost.latency(rounds), 2),
         (lambda rounds: wire_cost.memory(rounds, totals=(8 * MIB,)), 1),
-        (lambda rounds: wire_encrypted.with_unauthenticated_peers(rounds, blocks=1), 3),
+        (lambda rounds: wire_encrypted.with_unauthenticated_peers(rounds, blocks=1), 1),
         (lambda rounds: core_scaling.lanes(rounds, total=32 * MIB), 2),
         (lambda rounds: core_scaling.ceiling(rounds, total=64 * MIB), 1),
-        (lambda rounds: disk.memory(rounds, total=32 * MIB), 2 if shutil.which("fio") else 1),
         (lambda rounds: disk.start(rounds, count=300), 1),
         (lambda rounds: encoder.hooks(rounds, images=2), 3),
         (lambda rounds: wire_many.two_holders(rounds, total=4 * MIB, link_bytes_per_s=40e6), 1),
-        (lambda rounds: wire_many.readers(rounds, total=2 * MIB, nodes=2, gets=2, chunk_bytes=64 << 10), 2),
+        (lambda rounds: wire_many.readers(rounds, total=2 * MIB, nodes=2, gets=2, chunk_bytes=64 << 10), 1),
     ],
     ids=[
         "copies",
         "leases",
-        "latency",
         "memory",
         "strangers",
         "lanes",
         "ceiling",
-        "disk-memory",
         "disk-start",
         "encoder-hooks",
         "two-holders",
@@ -112,7 +107,7 @@ def test_tcp_benchmark_compares_with_baselines() -> None:
     rows = wire_bulk.tcp(1, total=4 * MIB)
     assert rows[0].ratio is not None
     assert all((row.value is None) == (row.skipped is not None) for row in rows)
-    assert [row.goal_ratio for row in rows][:3] == [0.9, 4.0, 1.2]
+    assert [row.goal_ratio for row in rows] == [0.9, 1.2, 1.2]
 
 
 @pytest.mark.slow  # starts agents
@@ -172,9 +167,6 @@ def test_non_prefix_reuse_benchmark_runs_on_tiny_model(tmp_path: Path, monkeypat
 
 def test_missing_baseline_is_skipped_with_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire_baselines, "FOLDER", Path("/nonexistent"))
-    monkeypatch.setattr(shutil, "which", lambda *_, **__: None)
-    with pytest.raises(Skip, match="redis-server"), wire_baselines.redis_mget(4096, 1):
-        pass
     with pytest.raises(Skip, match="no-such-package"):
         wire_baselines.need_package("no-such-package")
 
@@ -217,14 +209,14 @@ def test_crossover_is_prompt_length_from_which_fetch_always_beats_prefill() -> N
     assert never == Figure("over a link fetching wins from", None, "tokens", skipped=never.skipped)
 
 
-@pytest.mark.long  # compiles and starts a release beside this tree
+@pytest.mark.long  # compiles the meter, and moves chunks of their real sizes
 @pytest.mark.cluster
-@pytest.mark.parametrize(("section", "rows"), [(cpu_costs.encrypted, 24), (cpu_costs.disk, 12)])
-def test_gil_meter_measures_both_trees(section, rows) -> None:
+@pytest.mark.parametrize(("section", "rows"), [(cpu_costs.encrypted, 16), (cpu_costs.disk, 8)])
+def test_gil_meter_measures_an_agent(section, rows) -> None:
     try:
         figures = section(1, total=32 * MIB)
     except Skip as why:
         pytest.skip(str(why))
 
     assert len(figures) == rows
-    assert all(row.value > 0 and row.baseline_value > 0 for row in figures)
+    assert all(row.value > 0 for row in figures)

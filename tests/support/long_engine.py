@@ -10,10 +10,8 @@ all drafts were accepted.
 
 from __future__ import annotations
 
-import functools
 import itertools
 import pickle
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -37,10 +35,6 @@ CHUNK = 256
 CHUNK_BYTES = 4096
 TP = 8
 IDLE_STEP_S = 0.01
-TIMED_HOOKS = (
-    "on_new_request", "get_num_new_matched_tokens", "update_state_after_alloc", "build_connector_meta",
-    "update_connector_output", "request_finished",
-)  # fmt: skip
 
 
 class Pace(NamedTuple):
@@ -136,7 +130,6 @@ class LongEngine(SimulatedVllm):
         self.idle_step_s = IDLE_STEP_S
 
         self._skipped_s = 0.0
-        self._hooks_s = 0.0
         self.counts: Counter[str] = Counter()
         """The sums of the counters that the workers report each step, and "plan_bytes": the total pickled size of the
         connector metadata sent to the workers."""
@@ -179,12 +172,8 @@ class LongEngine(SimulatedVllm):
             block_tokens = CHUNK if self._has_states else BLOCK
             settings = replace(settings, tail_tokens=block_tokens, tails=self._has_tails, step_tokens=self.budget)
 
-        others = set(threading.enumerate())
         planner = super()._make_planner(settings, clock=lambda: time.monotonic() + self._skipped_s, **options)
-        self._helpers = [thread for thread in set(threading.enumerate()) - others if "load" not in thread.name]
 
-        for name in TIMED_HOOKS:
-            setattr(planner, name, functools.partial(self._timed, getattr(planner, name)))
         if self._pace is None:
             planner._rate.observe = lambda *_: None  # type: ignore[method-assign]
         return planner
@@ -234,22 +223,8 @@ class LongEngine(SimulatedVllm):
         self._step_while_busy(timeout_s, until)
 
     # --- measurements ------------------------------------------------------------------------------------------------
-    @property
-    def scheduler_cpu_s(self) -> float:
-        """The CPU time of the connector in the scheduler's process so far: its hooks, and its helper threads."""
-        clocks = [
-            time.pthread_getcpuclockid(thread.ident) for thread in self._helpers if thread.ident and thread.is_alive()
-        ]
-        return self._hooks_s + sum(map(time.clock_gettime, clocks))
-
-    def _timed(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        began_s = time.thread_time()
-        result = call(*arguments)
-        self._hooks_s += time.thread_time() - began_s
-        return result
-
     def _compute(self, plan: StepPlan, scheduled: dict[str, int], finished: set[str]) -> Callable[[], None]:
-        self.counts["plan_bytes"] += len(self._timed(pickle.dumps, plan))
+        self.counts["plan_bytes"] += len(pickle.dumps(plan))
         return super()._compute(plan, scheduled, finished)
 
     def _process(self, done: Any, loaded: Any, failed: set[str], invalid: Any, report: StepReport | None) -> None:
