@@ -122,7 +122,8 @@ class ActiveSaves:
 
         self._pool.watch(blocks, self._reused)
         for block in blocks:
-            others = [other for other in self._readers.get(block, ()) if other in self._active]
+            earlier = self._readers.get(block)
+            others = [other for other in earlier if other in self._active] if earlier else ()
             self._readers[block] = [*others, save.job_id]
         if self._is_protected(save):
             self._pool.protect(blocks)

@@ -267,9 +267,12 @@ class _Pages:
         if min(map(min, block_ids)) < 0 or max(map(max, block_ids)) >= self._blocks:  # `flat` would not catch this
             raise IndexError(f"a block id is outside the {self._blocks} blocks of the KV cache")
 
-        rows = self._rows[cut.layers]
+        by_layer = np.array(block_ids)
+        if len(block_ids) > 1:  # a single list is broadcast over the layers
+            by_layer = by_layer[self._rows[cut.layers]]
+
         offsets = self.offsets[cut.heads, cut.layers]
-        blocks = np.array(block_ids)[rows].reshape(len(rows), chunks, 1, -1).transpose(1, 2, 0, 3)
+        blocks = by_layer.reshape(len(by_layer), chunks, 1, -1).transpose(1, 2, 0, 3)
         if is_flat:
             return torch.from_numpy(np.add(blocks * self._by_block, offsets, order="C"))
         return torch.from_numpy(np.add(blocks, 0 * offsets, order="C"))  # the sum broadcasts over the heads

@@ -115,10 +115,11 @@ class MeshConnectorWorker:
             self._cancelled_loads[load.request_id] = stream.cancelled
             self._loads[load.source].submit(stream)
 
-        for save in plan.saves:
-            if self._rank in save.slices:
-                cancelled = self._cancelled_saves[save.job_id] = threading.Event()
-                self._savers.submit(self._save, save, cancelled, self._wait_for_model)
+        saves = [save for save in plan.saves if self._rank in save.slices]
+        for save in saves:
+            self._cancelled_saves[save.job_id] = threading.Event()
+        if saves:
+            self._savers.submit(self._save_step, saves, self._wait_for_model)
 
     def cancel_loads(self, request_ids: Collection[str]) -> None:
         """Cancel the loads of these finished requests. Does not wait for the loads to end."""
@@ -141,6 +142,9 @@ class MeshConnectorWorker:
 
     def take_whole_loads(self) -> dict[str, float]:
         """Like `take_finished_loads`, but only the loads that have filled all their blocks, each with its duration."""
+        if not self._loaded:
+            return {}
+
         with self._lock:
             whole = (self._loaded & self._report.load_s.keys()) - self._report.partial_loads.keys()
             self._loaded -= whole
@@ -237,6 +241,12 @@ class MeshConnectorWorker:
             self._loaded.add(load.request_id)
         self._connect()
 
+    def _save_step(self, saves: Sequence[SaveJob], wait_for_model: Callable[[], object]) -> None:
+        """Run the saves of one step. They are one job of the pool, since each job costs both threads GIL time."""
+        for save in saves:
+            self._save(save, self._cancelled_saves[save.job_id], wait_for_model)
+        self._connect()
+
     def _save(self, save: SaveJob, cancelled: threading.Event, wait_for_model: Callable[[], object]) -> None:
         counts: Counter[str] = Counter()
         start = time.monotonic()
@@ -253,7 +263,6 @@ class MeshConnectorWorker:
 
         counts["save_us"] += round((time.monotonic() - start) * 1e6)
         self._end_save(save, counts)
-        self._connect()
 
     def _end_save(self, save: SaveJob, counts: Counter[str]) -> None:
         """Record a finished save, successful or not, in the report for the scheduler side."""
