@@ -302,7 +302,7 @@ bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM
 	@echo "==> bench-serving: $(VLLM) with kvmesh, its own offloading, LMCache, Mooncake and Dynamo" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m benchmarks.serving $(ARGS)
 
-replay-tables: $(MADE)/demo $(MADE)/package ## regenerate the docs' tables of seeded replays
+replay-tables: $(MADE)/demo $(MADE)/package ## regenerate the tables of benchmarks/replays.md
 	@$(BIN)/python -m benchmarks.replay_tables $(ARGS)
 
 ##@ Release

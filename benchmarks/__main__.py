@@ -51,7 +51,7 @@ IN_MANUAL = (
     "matching next tokens", "KL", "of ", "TTFT of MeshModel", "CPU time for a streamed", "a decision among",
     "encrypted reader", "encrypted holder", "clear reader", "clear holder", "disk read", "put and write",
 )  # fmt: skip
-"""Name prefixes of the results that docs/rag.md and docs/performance.md have instead of the README."""
+"""Name prefixes of the results that the manual, or a hand-written table of the README, has instead."""
 
 
 def subjects() -> list[str]:

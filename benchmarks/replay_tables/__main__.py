@@ -1,6 +1,6 @@
-"""Generates the tables of ``kvmesh replay`` results in docs/performance.md. That page says where to get the traces.
+"""Generates the tables of ``kvmesh replay`` results in benchmarks/replays.md. That page says how to get the traces.
 
-    python -m benchmarks.replay_tables --chat TRACE --coding TRACE --write docs/performance.md
+    python -m benchmarks.replay_tables --chat TRACE --coding TRACE --write benchmarks/replays.md
     python -m benchmarks.replay_tables --chat TRACE --only disks
 
 A replay simulates a cluster in virtual time with a fixed seed, so the machine's speed and load do not affect it.
@@ -38,7 +38,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--chat", type=Path, metavar="TRACE", help="Mooncake's conversation_trace.jsonl")
     parser.add_argument("--coding", type=Path, metavar="TRACE", help="the output of benchmarks.support.agent_trace")
-    parser.add_argument("--only", action="append", choices=TABLES, help="repeatable; default: the manual's tables")
+    parser.add_argument("--only", action="append", choices=TABLES, help="repeatable; default: the published tables")
     parser.add_argument("--write", type=Path, metavar="PAGE", help="also put the tables into this page")
     parser.add_argument("--results", type=Path, metavar="DIR", help="save replays here, and reuse those of this commit")
     return parser
@@ -58,7 +58,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             parser.error(f"--{trace} must name a trace file")
     if flags.write:
         if not flags.write.is_file():
-            parser.error("--write must name an existing page, such as docs/performance.md")
+            parser.error("--write must name an existing page, such as benchmarks/replays.md")
         for name in names:
             replace_table(flags.write.read_text(), name, "")
 

@@ -1,4 +1,4 @@
-"""Defines the tables of ``kvmesh replay`` results. docs/performance.md has those in `PUBLISHED`.
+"""Defines the tables of ``kvmesh replay`` results. benchmarks/replays.md has those in `PUBLISHED`.
 
 Each public function runs the replays of one table, and yields its header row and then its data rows.
 """

@@ -32,4 +32,4 @@ class Lookup:
     fetch_s: Sequence[float] = field(default=(), compare=False)
     """With `each`: for every chunk, its fetch time in seconds; 0 if local or not measured yet, infinite if absent."""
     in_memory: int | None = field(default=None, compare=False)
-    """The part of `local` that needs no disk read; None with an agent up to 0.5.0."""
+    """The part of `local` that needs no disk read; None if the agent is too old to tell."""

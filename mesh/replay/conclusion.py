@@ -13,7 +13,7 @@ KVMESH: Final = "kvmesh"
 PREFILL_CHANGE_MIN: Final = 0.05
 TTFT_CHANGE_MIN: Final = 0.1
 """A smaller change counts as none. Real runs of one trace differ by about a tenth in their mean TTFT. A conclusion
-gives no figure for the TTFT, since the simulation does not predict it well enough: see docs/performance.md."""
+gives no figure for the TTFT, since the simulation does not predict it well enough: see benchmarks/replays.md."""
 
 Row = Mapping[str, Any]
 """See `comparison.summary`."""

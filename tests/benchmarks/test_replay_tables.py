@@ -54,7 +54,7 @@ def test_only_the_chosen_table_is_replaced_and_the_manual_has_its_rows(name, fla
     assert page.read_text().replace(table, "\nstale\n") == before
 
     first_cells = re.compile(r"^\| (.*?) \|", re.MULTILINE)
-    published = table_in(command.REPOSITORY / "docs/performance.md", name)
+    published = table_in(command.REPOSITORY / "benchmarks/replays.md", name)
     if name in PUBLISHED:
         assert first_cells.findall(published) == first_cells.findall(table)
         assert re.search(r"Commit [0-9a-f]+\.", published)

@@ -39,7 +39,7 @@ def readme_flags():
     command = re.search(
         r"^vllm serve MODEL --port 8000 (.*?)```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL
     )
-    return shlex.split(command[1])
+    return shlex.split(command[1].replace("\\\n", ""))
 
 
 def is_ready(router):

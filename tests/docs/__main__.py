@@ -4,7 +4,8 @@
 |---|---|
 | Markdown pages | links to a file or heading that does not exist; lines of more than 120 characters |
 | code in these pages | modules, files, tests, and commands of make and kvmesh that do not exist |
-| docs/architecture.md | packages that it does not describe with the first line of their docstring |
+| blocks of code | lines of more than 80 characters, except in output that is marked as ``text`` |
+| docs/architecture.md | main packages that it does not describe as their docstring does |
 | mesh/, transport/, discovery/ | modules and files that a docstring or a comment names and that do not exist |
 
 Links to other sites are not followed.
@@ -28,6 +29,8 @@ FOREIGN = ("vllm/", "sglang/")
 """Prefixes of paths in the engines' repositories, which docstrings may name and which are not checked."""
 
 LONG_LINE = re.compile(r"^.{121,}$", re.MULTILINE)
+CODE_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+LONG_CODE_LINE = re.compile(r"^.{81,}$", re.MULTILINE)
 GENERATED = re.compile(r"<!-- Generated.*?(<!-- end|\Z)", re.DOTALL)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 HEADING = re.compile(r"^#+ +(.+)", re.MULTILINE)
@@ -43,6 +46,12 @@ Fault = tuple[int, str]
 """An error's offset in the text, and its message."""
 
 
+def _is_described(package: Path) -> bool:
+    """The architecture page has the first two levels of packages, and each engine's."""
+    levels = 3 if package.parts[:2] == ("mesh", "engines") else 2
+    return package.parts[0] in PACKAGE_FOLDERS and len(package.parts) <= levels
+
+
 class Project:
     """The files, packages, make targets and test functions of a source tree."""
 
@@ -53,7 +62,7 @@ class Project:
         self.packages = sorted(
             path.parent.relative_to(root).as_posix()
             for path in self.files
-            if path.name == "__init__.py" and path.relative_to(root).parts[0] in PACKAGE_FOLDERS
+            if path.name == "__init__.py" and _is_described(path.parent.relative_to(root))
         )
         self.targets = set(re.findall(r"^([a-z][\w-]*):", (root / "Makefile").read_text(), re.MULTILINE))
 
@@ -104,6 +113,10 @@ def wrong_in_page(project: Project, page: Path, text: str) -> Iterator[Fault]:
     """Yield a Markdown page's errors: long lines, broken links, and nonexistent modules, files, tests or commands."""
     written = GENERATED.sub(lambda part: "\n" * len(part[0]), text)  # generated tables have no line length limit
     yield from ((line.start(), f"a line of {len(line[0])} characters") for line in LONG_LINE.finditer(written))
+
+    for block in CODE_BLOCK.finditer(text):
+        long_lines = LONG_CODE_LINE.finditer(block[2]) if block[1] != "text" else ()
+        yield from ((block.start(2) + line.start(), f"code of {len(line[0])} characters") for line in long_lines)
 
     for test in TEST_NAME.finditer(text):
         if test[1] not in project.tests:

@@ -68,6 +68,12 @@ def test_docs_checker_reports_an_error_with_its_file_and_line(root: Path, page: 
     assert found.endswith(fault)
 
 
+@pytest.mark.parametrize(("language", "found"), [("", ["README.md:2: code of 81 characters"]), ("text", [])])
+def test_commands_must_fit_80_columns_but_output_need_not(root: Path, language: str, found: list[str]) -> None:
+    (root / "README.md").write_text(f"```{language}\n{'x' * 81}\n{'x' * 80}\n```\n{'x' * 100}\n")
+    assert faults(root) == found
+
+
 def test_package_descriptions_in_architecture_page_must_match_docstrings(root: Path) -> None:
     (root / "mesh/store/__init__.py").write_text('"""What was kept."""\n')
     (root / "mesh/keys").mkdir()

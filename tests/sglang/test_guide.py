@@ -55,7 +55,7 @@ on node2 'kvmesh nodes'
 def steps_of(page, model):
     """The page's commands, by their names in `SCRIPT`."""
     agents, server, hit = re.findall(r"^```\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
-    *once, agent = agents.splitlines()
+    *once, agent = agents.replace("\\\n", "").splitlines()
     signs = re.search(r'have logged "(.*?)" and "(.*?)"', page)
     return {
         "ONCE": "\n".join(once),
