@@ -28,7 +28,7 @@ REMOTE_CASES: Final = {
 def _case(name: str, *arguments: float) -> Any:
     """Run one of `context_cases` in a process of its own."""
     command = [sys.executable, "-m", "benchmarks.engines.context_cases", name, *map(str, arguments)]
-    return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE, cwd=Path(__file__).parents[2]).stdout)
+    return json.loads(subprocess.check_output(command, cwd=Path(__file__).parents[2]))
 
 
 def _hit(name: str, share: float) -> Figure:

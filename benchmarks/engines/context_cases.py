@@ -1,8 +1,6 @@
 """The individual measurements of the long-context benchmark, `benchmarks.engines.context`.
 
-``python -m benchmarks.engines.context_cases NAME [ARGUMENT …]`` runs the function NAME and prints its
-result as JSON. It uses whichever kvmesh the interpreter imports, so another release with the same
-connector modules can be measured too.
+``python -m benchmarks.engines.context_cases NAME [ARGUMENT …]`` runs the function NAME and prints its result as JSON.
 """
 
 from __future__ import annotations

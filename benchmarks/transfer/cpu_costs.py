@@ -10,7 +10,7 @@ import itertools
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -55,13 +55,11 @@ def _disk(size: str, rounds: int, total: int) -> list[Figure]:
     writes: list[Cost] = []
     reads: list[Cost] = []
 
-    with (
-        tempfile.TemporaryDirectory(prefix="kvmesh-disk-") as folder,
-        _metered_agents("a", total, flags=("--disk", f"{folder}:{4 * total}", "--disk-write", "all")) as (
-            meter,
-            [node],
-        ),
-    ):
+    with ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kvmesh-disk-"))
+        flags = ("--disk", f"{folder}:{4 * total}", "--disk-write", "all")
+        meter, [node] = stack.enter_context(_metered_agents("a", total, flags=flags))
+
         for keys in prompts:
             with meter.measuring(node.pid, writes):
                 _put(node, namespace, keys)
