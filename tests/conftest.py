@@ -117,6 +117,13 @@ def rng(request: pytest.FixtureRequest) -> random.Random:
     return random.Random(request.config.getoption("seed") ^ zlib.crc32(request.node.nodeid.encode()))
 
 
+@pytest.fixture(autouse=True)
+def _repeatable_jitter(request: pytest.FixtureRequest) -> None:
+    """Seed the global generator like `rng`. Nodes draw their jitter from it, so a test in virtual time would otherwise
+    take another course in each run."""
+    random.seed(f"{request.config.getoption('seed')} {request.node.nodeid}")
+
+
 @pytest.fixture(autouse=True, scope="session")
 def _state_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Tests, and the engines that they start, leave no digests of weights in the user's own state folder."""

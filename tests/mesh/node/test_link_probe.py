@@ -230,7 +230,7 @@ def test_holder_serves_the_probes_of_63_peers_for_a_hundredth_of_the_time(agents
 
 
 class ManyPeers(link_probe.LinkProbe):
-    """The real schedule, for 63 peers whose two reads take 0.1 s each."""
+    """The real schedule, for 63 peers whose reads take 0.1 s each."""
 
     def __init__(self, own):
         self.peers = [replace(own, name=f"n{number}", address=f"n{number}") for number in range(63)]
@@ -271,7 +271,9 @@ def test_among_63_peers_the_one_that_refuses_loads_is_probed_first_and_none_expi
 
         probe.rates.confirm(paths[40], 1e6, time.monotonic())
         probe.rates.one_more(paths[40], time.monotonic())
-        await asyncio.sleep(60)
+        # Another peer's probe may begin just before this rate is stale. With several lanes, that makes three reads.
+        pause_s = 3 * 0.1 / PROBE_SHARE_MAX
+        await asyncio.sleep(RATE_STALE_S + pause_s + 2 * link_probe.INTERVAL_S)
         assert probe.rates.bytes_per_s(paths[40], time.monotonic()) > 1e9
         running.cancel()
 
