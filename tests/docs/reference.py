@@ -41,7 +41,7 @@ CONNECTOR_METHODS = [
 CLI_INTRODUCTION = """\
 Every command takes `--json`, and then prints one JSON document. Exit codes: 0 found or done, 1 nothing found, 2 an
 error. A flag overrides its environment variable, which overrides the [TOML file](deployment.md#configuration).
-That file takes each flag of `agent`, `controller` and `router` that has a variable, by its name: `mesh-port`."""
+That file takes the flags of `agent`, `controller` and `router` by their names (`mesh-port`), except `--config`."""
 API_INTRODUCTION = """\
 ```python
 import kvmesh
@@ -89,7 +89,7 @@ def cli_page() -> Iterator[str]:
         yield from (f"## kvmesh {name}", prose(help_text))
         if own := [row for row in rows if row not in common.values()]:
             yield table(iter(own))
-        if shared := [f"`{short_name(row)}`" for row in rows if row in common.values()]:
+        if shared := [all_names(row) for row in rows if row in common.values()]:
             yield f"[Common flags](#common-flags): {', '.join(shared)}."
 
 
@@ -106,6 +106,11 @@ def flags_below(name: str, commands: Mapping[str, Any]) -> Iterator[tuple[str, t
 
 def short_name(row: Mapping[str, str]) -> str:
     return row["flag"].strip("`").split()[0]
+
+
+def all_names(row: Mapping[str, str]) -> str:
+    """A flag's names without its value: `--agent`/`--socket`."""
+    return "/".join(f"`{name}`" for name in re.findall(r"--[\w-]+", row["flag"]))
 
 
 def flag_row(flag: Any) -> dict[str, str]:

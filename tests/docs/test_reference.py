@@ -21,8 +21,7 @@ def docs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def has_flag(section: str, flag: str) -> bool:
-    name = "--agent" if flag == "--socket" and "`--agent`" in section else flag  # a common flag, by its first name
-    return f"`{name}" in section or f" / {name} " in section  # the second name of a flag follows the first
+    return f"`{flag}" in section or f" / {flag} " in section  # the second name of a flag follows the first
 
 
 def test_cli_reference_lists_every_released_flag_under_its_command(docs: Path) -> None:
