@@ -73,12 +73,12 @@ def without_numbers(output):
 
 
 def for_this_build(shown):
-    """The page shows a release. A version between releases is longer, and leaves no room for the column `rtt`."""
-    if ".dev" not in kvmesh.__version__ or " rtt\n" not in shown:
+    """The page shows a release. A version between releases is longer, and leaves no room for the last column."""
+    if ".dev" not in kvmesh.__version__ or " changed\n" not in shown:
         return shown
 
-    without_rtt = re.sub(r" +(rtt|-|[\d.]+ ms)$", "", shown, flags=re.MULTILINE)
-    return re.sub(rf" {RELEASE} ", f" {kvmesh.__version__.partition('+')[0]} ", without_rtt)
+    narrower = re.sub(r" +\S+$", "", shown, flags=re.MULTILINE)
+    return re.sub(rf" {RELEASE} ", f" {kvmesh.__version__.partition('+')[0]} ", narrower)
 
 
 def cached_tokens(outputs):
