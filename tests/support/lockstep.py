@@ -29,6 +29,8 @@ TURN_S = 50e-6
 STALL_S = 0.02
 STALL_SHARE = 0.005
 """This share of the wake-ups is late by up to `STALL_S`, as on a busy machine."""
+ENDING_S = 1.0
+"""A restart waits so long for each thread of the run before it."""
 START_S = 100_000.0
 WALL_AHEAD_S = 1.8e9
 ENVIRONMENT = {"PYTHONHASHSEED": "0", "OMP_NUM_THREADS": "1"}
@@ -229,9 +231,22 @@ def _patch_hashes():
     asyncio.tasks.Task = type("Task", (asyncio.Task,), {"__hash__": number_of})
 
 
+def _join_other_threads():
+    """Closing an event loop does not wait for its executor's threads, for example."""
+    for thread in threading.enumerate():
+        if thread is not threading.current_thread():
+            has_ended = thread.has_ended.wait(ENDING_S)
+            assert has_ended, f"the thread {thread.name} of an earlier run does not end"
+
+
 def restart(schedule):
-    """Begin a run that depends on nothing before it. No other thread may be running."""
+    """Begin a run that depends on nothing before it.
+
+    Earlier threads must end first: once the clock is set back, their timers would be due only in a longer run.
+    """
     gc.collect()
+    _join_other_threads()
+
     scheduler.now = START_S
     scheduler.random.seed(schedule)
     _entropy.seed(f"entropy {schedule}")
