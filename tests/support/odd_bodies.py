@@ -9,6 +9,8 @@ from urllib.parse import urlsplit
 
 from kvmesh.prompts import json_shape
 
+DEEP_LISTS = b"[" * 5000 + b"]" * 5000
+
 
 def dumped(document):
     return json.dumps(document).encode()
@@ -17,6 +19,10 @@ def dumped(document):
 def in_two_members(document):
     text = dumped(document)
     return gzip.compress(text[:20]) + gzip.compress(text[20:])
+
+
+def with_deep_lists(document):
+    return dumped(document)[:-1] + b',"x":' + DEEP_LISTS + b"}"
 
 
 FORMS = {
@@ -40,9 +46,16 @@ FORMS = {
 UNREAD_FORMS = {
     "too many lists": (lambda document: dumped(document | {"x": [[]] * json_shape.CONTAINERS_MAX}), ""),
     "and NaN": (lambda document: dumped(document | {"x": [[]] * json_shape.CONTAINERS_MAX, "y": float("nan")}), ""),
-    "deep": (lambda document: dumped(document)[:-1] + b',"x":' + b"[" * 5000 + b"]" * 5000 + b"}", ""),
     "a long number and NaN": (lambda document: dumped(document | {"x": 10**500, "y": float("nan")}), ""),
 }
+
+# Python 3.11 cannot decode so many levels, but 3.13 can.
+try:
+    json.loads(DEEP_LISTS)
+except RecursionError:
+    UNREAD_FORMS["deep"] = (with_deep_lists, "")
+else:
+    FORMS["deep"] = (with_deep_lists, "")
 
 
 def post(url, body, encoding="", key=""):

@@ -9,7 +9,7 @@ import pytest
 from kvmesh.protocol.handover import FIELD
 from tests.mesh.router.front_door import CHAT, COMPLETIONS, RawEngine, chat, run
 from tests.support.chunks import SPACE
-from tests.support.odd_bodies import FORMS, UNREAD_FORMS
+from tests.support.odd_bodies import DEEP_LISTS, FORMS, UNREAD_FORMS
 
 TEXT = "word " * 1000
 PARAMS = "kv_transfer_params"
@@ -28,7 +28,7 @@ async def send(door, form, document):
 def as_engine_reads(body):
     if body.startswith(b"\x1f\x8b"):
         return json.loads(gzip.decompress(body))
-    return json.loads(zlib.decompress(body) if body.startswith(b"x") else body.replace(b"[" * 5000 + b"]" * 5000, b"0"))
+    return json.loads(zlib.decompress(body) if body.startswith(b"x") else body.replace(DEEP_LISTS, b"0"))
 
 
 @pytest.mark.parametrize("form", FORMS | UNREAD_FORMS)
