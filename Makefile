@@ -326,6 +326,7 @@ image: $(MADE)/venv ## the container image, as IMAGE:VERSION
 dist: $(MADE)/venv $(MADE)/helm ## the sdist, the wheel and the chart, in dist/
 	@rm -rf dist
 	@KVMESH_BUILD_VERSION="$(VERSION)" $(BIN)/python -c 'from setuptools import build_meta; build_meta.build_sdist("dist")' >/dev/null
+	@rm -rf kvmesh.egg-info # in this folder, its version would hide that of the installed package
 	@$(PIP) wheel --no-deps --no-build-isolation --wheel-dir dist dist/*.tar.gz
 	@version="$(VERSION)"; .venv/helm/bin/helm package deploy/helm --destination dist \
 		--version "$${version/.dev/-dev.}" --app-version "$$version" >/dev/null
