@@ -4,6 +4,7 @@ import itertools
 import random
 import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
@@ -12,6 +13,9 @@ import pytest
 
 from benchmarks.serving.model import tiny_model
 from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.protocol.queries import LoadQuery
+from kvmesh.routing.loads import LOAD_FRESH_S
+from kvmesh.routing.parameters import DEFAULT
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.vllm.fleet import router_of, start
@@ -100,7 +104,29 @@ def test_no_request_fails_in_a_rolling_update(tmp_path):
             assert min(counts) > 2
 
 
-def test_conversations_stay_on_their_data_parallel_rank(tmp_path):
+def clearly_faster_rank(agent):
+    """The rank whose measured prefill throughput is above the other's by more than noise, if any. The ranks share this
+    machine's cores, so that happens. Returns once a router has their reports of all requests so far."""
+    began_at = time.monotonic()
+    rates = {}
+
+    def have_both_reported():
+        waited_s = time.monotonic() - began_at
+        for relayed in client._ask(LoadQuery())["reports"]:
+            report = relayed["report"]
+            if relayed["age_s"] < waited_s and not report.get("open_requests"):
+                rates[str(report.get("rank", 0))] = report["prefill_tokens_per_s"]
+        return len(rates) == 2
+
+    with open_cluster_client(str(agent.socket)) as client:
+        wait_until(have_both_reported, 30, "both ranks have reported")
+    time.sleep(LOAD_FRESH_S)
+
+    slower, faster = sorted(rates, key=rates.get)
+    return faster if rates[slower] < (1 - DEFAULT.rate_noise_share) * rates[faster] else None
+
+
+def test_conversations_leave_their_data_parallel_rank_only_for_a_clearly_faster_one(tmp_path):
     def rank_of(prompt):
         response = client.completions.with_raw_response.create(model="m", prompt=prompt, max_tokens=1)
         return response.headers["x-kvmesh-rank"]
@@ -112,8 +138,12 @@ def test_conversations_stay_on_their_data_parallel_rank(tmp_path):
         wait_for_two(router)
         chats = [random.Random(seed).choices(range(1000), k=300) for seed in range(8)]
         with closing(client), ThreadPoolExecutor(4) as threads:
-            first, second = list(threads.map(rank_of, chats)), [rank_of([*chat, 1, 2, 3]) for chat in chats]
-        assert (set(first), second) == ({"0", "1"}, first)
-        wait_until(
-            lambda: server.metric("vllm:request_success_total", engine="1") == 2 * first.count("1"), 20, "vLLM agrees"
-        )
+            first = list(threads.map(rank_of, chats))
+            faster = clearly_faster_rank(agent)
+            second = [rank_of([*chat, 1, 2, 3]) for chat in chats]
+
+        assert set(first) == {"0", "1"}
+        assert {after for before, after in zip(first, second, strict=True) if after != before} <= {faster}
+
+        at_rank_1 = [*first, *second].count("1")
+        wait_until(lambda: server.metric("vllm:request_success_total", engine="1") == at_rank_1, 20, "vLLM agrees")
