@@ -11,7 +11,7 @@ pytestmark = pytest.mark.lockstep
 
 
 def test_thread_that_is_ending_does_not_outlive_a_restart():
-    time.sleep(1000)
+    time.sleep(1000)  # in virtual time, so that the restart sets the clock far back
     ending = threading.Thread(target=time.sleep, args=(lockstep.STALL_S,), daemon=True)
     ending.start()
 

@@ -120,7 +120,7 @@ def clearly_faster_rank(agent):
 
     with open_cluster_client(str(agent.socket)) as client:
         wait_until(have_both_reported, 30, "both ranks have reported")
-    time.sleep(LOAD_FRESH_S)
+    time.sleep(LOAD_FRESH_S)  # a router keeps an agent's earlier response for so long
 
     slower, faster = sorted(rates, key=rates.get)
     return faster if rates[slower] < (1 - DEFAULT.rate_noise_share) * rates[faster] else None
