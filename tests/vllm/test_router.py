@@ -6,7 +6,8 @@ import itertools
 import os
 import re
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ import kvmesh
 from benchmarks.serving.model import tiny_model
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.routing.loads import LOAD_FRESH_S
 from tests.support.chunks import SPACE
 from tests.support.cluster import Cluster, Process
 from tests.support.ports import free_port
@@ -97,6 +99,15 @@ def _queues_s(router: ClusterClient) -> dict[str, float]:
     return {candidate["node"]: candidate["queue_s"] for candidate in candidates}
 
 
+def _wait_for_queues(router: ClusterClient, condition: Callable[[dict[str, float]], bool], what: str) -> None:
+    """Wait until requests are routed by queues that meet `condition`.
+
+    A route query reads the loads on demand, but the proxy polls them, so it can learn of a change one poll later.
+    """
+    wait_until(lambda: condition(_queues_s(router)), 30, what)
+    time.sleep(2 * LOAD_FRESH_S)
+
+
 @contextmanager
 def _kept_busy(server: Server) -> Iterator[None]:
     """Keep new prompts queued at `server`, however fast it prefills them."""
@@ -130,14 +141,14 @@ def test_conversation_is_routed_to_its_cache_unless_that_engine_is_busy_or_dead(
     here, there = first.node, "ab".replace(first.node, "")
     wait_until(lambda: chunks(here) >= saved_before[here] + 2, 30, "its prefix is in the mesh")
 
-    wait_until(lambda: _queues_s(mesh.router) == {"a": 0, "b": 0}, 30, "the router knows that both are idle")
+    _wait_for_queues(mesh.router, lambda queues_s: queues_s == {"a": 0, "b": 0}, "both engines are idle")
     second = mesh.say(messages, "And what had the sea brought?")
     assert (second.node, "to fetch" in second.reason) == (here, False), second
     assert second.cached >= 512
 
     # With that node busy, the prefix moves.
     with _kept_busy(mesh.servers[here]):
-        wait_until(lambda: _queues_s(mesh.router).get(here, 0) > 1.0, 30, f"the router knows that {here} is busy")
+        _wait_for_queues(mesh.router, lambda queues_s: queues_s.get(here, 0) > 1.0, f"{here} is busy")
         third = mesh.say(messages, "Who reads it?")
     assert third.node == there, third
     assert "to fetch" in third.reason
