@@ -107,7 +107,12 @@ class Scheduler:
         self.hooks._report_at = 0
         with mock.patch.object(steps, "_is_paused", is_paused):
             self.step()
-        assert reporter._serving is None or is_reached.wait(20)
+
+        # Thousands of reports take long on busy cores, so the timeout applies to a lack of progress.
+        queued = reporter._queue.qsize()
+        while reporter._serving is not None and not is_reached.wait(20):
+            before, queued = queued, reporter._queue.qsize()
+            assert queued < before, "the backend's thread has stalled"
 
 
 def _slots(names):
