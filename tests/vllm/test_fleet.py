@@ -25,10 +25,13 @@ pytestmark = pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning") 
 
 
 def wait_for_two(router):
+    """Wait until the router uses two engines. It lists a new one as up before it has read that engine's models."""
+
+    def engines():
+        return [(engine["state"], engine["base_models"]) for engine in client.stats()["router"]["engines"]]
+
     with open_cluster_client(None, router.address, None) as client:
-        wait_until(
-            lambda: [engine["state"] for engine in client.stats()["router"]["engines"]] == ["up"] * 2, 300, "two are up"
-        )
+        wait_until(lambda: engines() == [("up", ["m"])] * 2, 300, "two serve the model")
 
 
 def terminate(server):
