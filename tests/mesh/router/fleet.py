@@ -108,6 +108,8 @@ class Stub:
         self.url = f"http://127.0.0.1:{self.port}"
 
         self.asked = []
+        self.broken_for = set()
+        """The ``id`` of each request that has arrived while the engine was not working."""
         self.open = 0
         self._stepped_at = 0.0
         self.checked = []
@@ -174,6 +176,9 @@ class Stub:
         body = await request.json()
         first, output, error, abort = EVENTS[request.path]
         self.asked.append(time.monotonic())
+        if self.mode != "works":
+            self.broken_for.add(body.get("id"))
+
         if self.context_tokens and body.get("tokens", 0) + body.get("max_tokens", 0) > self.context_tokens:
             return web.json_response({"error": {"message": "maximum context length", "code": 400}}, status=400)
         if body.get("previous_response_id") not in {None, *self.stored_responses}:

@@ -3,6 +3,7 @@
 Individual scenarios come first, followed by seeded random fault-injection tests."""
 
 import asyncio
+import itertools
 import json
 import random
 import time
@@ -57,6 +58,19 @@ async def test_poison_request_that_fails_on_every_engine_marks_none_unhealthy():
         await traffic(lambda: fleet.ask(router, poison=True), 5, 4)
     assert [(row["state"], row["failures"]) for row in router.stats()["engines"]] == [("up", 0)] * 2
     assert [len(stub.asked) for stub in fleet.stubs] == [20, 20]
+
+
+@virtual
+async def test_retry_avoids_the_engines_that_the_router_has_seen_fail():
+    broken = [Stub(name) for name in "abcd"]
+    async with RoutedEngines(*broken, Stub("e")) as fleet:
+        router = await fleet.router()
+        for stub in broken:
+            stub.mode = "fails"
+        results = await traffic(lambda: fleet.ask(router), 5, 4)
+
+    # The first request that is lost shows two broken engines, and each further one shows at least one more.
+    assert sum(not result.is_ok for result in results) <= len(broken) - 1
 
 
 @pytest.mark.long
@@ -115,6 +129,18 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
         *(Stub(name, slots) for name, slots in zip("abcd", (8, 16, 24, 32), strict=True))
     ) as fleet:
         routers = [await fleet.router(), await fleet.router()]
+        request_ids = itertools.count()
+        given_up = []
+
+        def note_failure(router, request_id, result):
+            """A request is given up after two engines. The second can be a broken one, but only until the router has
+            seen it fail."""
+            broken_tries = sum(request_id in stub.broken_for for stub in fleet.stubs)
+            assert broken_tries == 2, f"a request that could be retried has failed: {result}"
+
+            last_try = (router, result.headers.get("x-kvmesh-node"))
+            assert last_try not in given_up, "a retry went to an engine that the router has seen fail"
+            given_up.append(last_try)
 
         async def serve(seconds):
             """Send traffic. Returns the results of the clients that wait, and the requests that each engine got."""
@@ -122,13 +148,17 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
 
             async def ask():
                 leaves, how = rng.random() < 0.1, {"stream": rng.random() < 0.7, "seconds": rng.choice((1, 2, 3))}
-                result = await fleet.ask(rng.choice(routers), rng.choice(APIS), patience_s=0.5 if leaves else 8, **how)
+                router = rng.choice(routers)
+                request_id = next(request_ids)
+                result = await fleet.ask(
+                    router, rng.choice(APIS), patience_s=0.5 if leaves else 8, id=request_id, **how
+                )
+
+                if result.status and not result.is_ok:
+                    note_failure(router, request_id, result)
                 return None if leaves else result
 
             results = [result for result in await traffic(ask, 2, int(seconds)) if result is not None]
-            assert all(result.is_ok or not result.status for result in results), (
-                "a request that could be retried has failed"
-            )
             return results, {stub: len(stub.asked) - old for stub, old in zip(fleet.stubs, before, strict=True)}
 
         async def wait_patiently(stub):
@@ -144,6 +174,7 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
             await asyncio.wait(waiting)
 
         for _ in range(3):
+            given_up.clear()
             broken = rng.sample(fleet.stubs, rng.choice((1, 2)))
             for stub in broken:
                 for member in fleet.stubs:
