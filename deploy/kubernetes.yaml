@@ -15,7 +15,7 @@ metadata:
     app.kubernetes.io/component: mesh
     app.kubernetes.io/instance: kvmesh
     app.kubernetes.io/name: kvmesh
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
     kvmesh-metrics: kvmesh
 spec:
   clusterIP: None # headless: the name resolves to all pods, which a new pod joins
@@ -35,7 +35,7 @@ metadata:
     app.kubernetes.io/component: agent
     app.kubernetes.io/instance: kvmesh
     app.kubernetes.io/name: kvmesh
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   selector:
     matchLabels: {"app":"kvmesh","role":"agent"}
@@ -136,7 +136,7 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: kvmesh
     app.kubernetes.io/name: kvmesh
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   replicas: 2
   selector:

@@ -11,7 +11,7 @@ metadata:
     app.kubernetes.io/component: router
     app.kubernetes.io/instance: kvmesh
     app.kubernetes.io/name: kvmesh
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   selector: {app: kvmesh-router}
   ports:
@@ -26,7 +26,7 @@ metadata:
     app.kubernetes.io/component: router
     app.kubernetes.io/instance: kvmesh
     app.kubernetes.io/name: kvmesh
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   replicas: 2
   selector:
