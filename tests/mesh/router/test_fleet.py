@@ -132,7 +132,7 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
         request_ids = itertools.count()
         given_up = []
 
-        def note_failure(router, request_id, result):
+        def check_failure(router, request_id, result):
             """A request is given up after two engines. The second can be a broken one, but only until the router has
             seen it fail."""
             broken_tries = sum(request_id in stub.broken_for for stub in fleet.stubs)
@@ -147,15 +147,13 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
             before = [len(stub.asked) for stub in fleet.stubs]
 
             async def ask():
-                leaves, how = rng.random() < 0.1, {"stream": rng.random() < 0.7, "seconds": rng.choice((1, 2, 3))}
+                leaves = rng.random() < 0.1
+                fields = {"id": next(request_ids), "stream": rng.random() < 0.7, "seconds": rng.choice((1, 2, 3))}
                 router = rng.choice(routers)
-                request_id = next(request_ids)
-                result = await fleet.ask(
-                    router, rng.choice(APIS), patience_s=0.5 if leaves else 8, id=request_id, **how
-                )
+                result = await fleet.ask(router, rng.choice(APIS), patience_s=0.5 if leaves else 8, **fields)
 
                 if result.status and not result.is_ok:
-                    note_failure(router, request_id, result)
+                    check_failure(router, fields["id"], result)
                 return None if leaves else result
 
             results = [result for result in await traffic(ask, 2, int(seconds)) if result is not None]
@@ -184,7 +182,9 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
                     await stub.stop()
                 print(f"{time.monotonic():.0f}", [(stub.name, stub.mode, stub.reports) for stub in fleet.stubs])
                 await asyncio.gather(serve(90), *([wait_patiently(stub)] if stub is broken[0] else []))
+
             results, asked = await serve(REST_MAX_S)
+            assert all(result.is_ok or not result.status for result in results), "a request fails at known faults"
             assert all(asked[stub] <= 4 * len(routers) for stub in broken), "a broken engine gets more than probes"
             assert sum(not result.is_ok for result in results) <= sum(
                 asked[stub] for stub in broken if stub.mode == "frozen"
