@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from kvmesh.engines.weights import local_model_path
+from kvmesh.transport.file_status import exists, is_folder, matching, matching_below
 
 
 def code_fingerprint(files: Iterable[Path]) -> str:
@@ -32,17 +33,17 @@ def model_code(folder: Path, code_revision: str | None = None) -> set[Path]:
     # Both engines need transformers, and load such files with it.
     from transformers.dynamic_module_utils import get_relative_import_files
 
-    if not folder.is_dir():
+    if not is_folder(folder):
         return set()
 
     files: set[Path] = set()
-    configs = [folder / "config.json", *folder.glob("*processor_config.json")]
-    for config in filter(Path.exists, configs):
+    configs = [folder / "config.json", *matching(folder, "*processor_config.json")]
+    for config in filter(exists, configs):
         for class_name in _auto_classes(config):
             repository, _, module = class_name.rpartition("--")  # the code may be in another repository
             code_folder = local_model_path(repository, code_revision) if repository else folder
             file = code_folder / f"{module.split('.')[0]}.py"
-            if file.exists():
+            if exists(file):
                 files |= {file, *map(Path, get_relative_import_files(file))}
     return files
 
@@ -72,7 +73,7 @@ def package_code(module: str, known: str) -> set[Path]:
     folders = spec.submodule_search_locations
     if not folders:
         return {Path(str(spec.origin))}
-    return {file for folder in folders for file in Path(folder).rglob("*.py")}
+    return {file for folder in folders for file in matching_below(Path(folder), "*.py")}
 
 
 def class_code(cls: type, known: str) -> set[Path]:

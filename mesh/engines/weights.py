@@ -24,6 +24,7 @@ import xxhash
 from kvmesh.engines.digest_cache import cached_digest
 from kvmesh.engines.notices import Notices
 from kvmesh.transport.errors import UnsupportedModelError
+from kvmesh.transport.file_status import exists, is_file, matching
 
 T = TypeVar("T")
 
@@ -108,7 +109,7 @@ def weight_files(path: Path, load_format: str = "hf") -> list[Path]:
     Other files hold duplicates, or an earlier checkpoint. Raises `OSError`, and `FileNotFoundError` if there
     are none.
     """
-    if path.is_file():
+    if is_file(path):
         return _gguf_files(path) if path.suffix == ".gguf" else [path]
     if load_format == "gguf":
         raise FileNotFoundError(f"{path} is not a GGUF file")
@@ -126,7 +127,7 @@ def weight_files(path: Path, load_format: str = "hf") -> list[Path]:
 def _gguf_files(path: Path) -> list[Path]:
     """All parts of a GGUF model, of which the first may hold only metadata, and any multimodal projector beside it."""
     name = _GGUF_PART.sub(r"\1", path.name)
-    beside = path.parent.glob("*.gguf")
+    beside = matching(path.parent, "*.gguf")
     return list({path, *(file for file in beside if _GGUF_PART.sub(r"\1", file.name) == name or "mmproj" in file.name)})
 
 
@@ -137,7 +138,7 @@ def _hugging_face_files(path: Path) -> list[Path]:
         return files
 
     index = path / "model.safetensors.index.json"
-    if index.exists():
+    if exists(index):
         return [path / name for name in _indexed(index)]
 
     # consolidated.safetensors is a copy in Mistral's own format, and counts only if it is alone.
@@ -147,9 +148,8 @@ def _hugging_face_files(path: Path) -> list[Path]:
 def processor_fingerprint(path: Path) -> str:
     """A hash (16 hex digits) of the image and audio processor configs in a model's folder. Raises `OSError`."""
     digest = hashlib.blake2b(digest_size=8, person=b"kvmesh-processor")
-    if path.is_dir():
-        for file in sorted(path.glob("*processor_config.json")):
-            digest.update(f"{file.name} {_file_digest(file)}\n".encode())
+    for file in sorted(matching(path, "*processor_config.json")):
+        digest.update(f"{file.name} {_file_digest(file)}\n".encode())
     return digest.hexdigest()
 
 
@@ -176,7 +176,7 @@ def local_model_path(name: str, revision: str | None = None, cache: str | None =
     incomplete, but its error has the path.
     """
     path = Path(name)
-    if path.exists():
+    if exists(path):
         return path
 
     # The engine downloaded the model with the same package, so the package is installed and its cache has the files.

@@ -23,6 +23,7 @@ import msgspec
 
 from kvmesh.discovery.gossip.private_file import replace_private
 from kvmesh.disk.holder import Claim
+from kvmesh.transport.file_status import exists
 
 HEADS: Final = {version: b'{"format": "kvmesh provenance", "version": %d}\n' % version for version in (1, 2)}
 HEAD: Final = HEADS[2]
@@ -114,7 +115,7 @@ class FactLog:
         if self._is_taken():
             return
 
-        if replaces or not self.path.exists():
+        if replaces or not exists(self.path):
             self.path.parent.mkdir(0o700, parents=self._threads is None, exist_ok=True)
             replace_private(self.path, HEAD + text)
             return

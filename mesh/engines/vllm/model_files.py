@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvmesh.engines.weights import MISTRAL_FILES, local_model_path, weights_fingerprint
+from kvmesh.transport.file_status import matching
 
 _FROM_MODEL_WEIGHTS: Final = frozenset({"gguf", "runai_streamer", "runai_streamer_sharded", "sharded_state"})
 """The load formats that prefer `ModelConfig.model_weights`. With GGUF, ``model`` is then the tokenizer's folder."""
@@ -55,6 +56,6 @@ def _weights_path(model: Any, load: Any, load_format: str) -> Path:
 
 def _resolved_format(path: Path, load_format: str) -> str:
     """By default vLLM prefers Mistral's format, if a folder has both that and Hugging Face's."""
-    if load_format == "auto" and path.is_dir() and any(path.glob(MISTRAL_FILES)):
+    if load_format == "auto" and matching(path, MISTRAL_FILES):
         return "mistral"
     return load_format

@@ -28,6 +28,7 @@ from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol.messages import SERVED_MODELS_MAX
 from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.errors import KVMeshError, UnsupportedModelError
+from kvmesh.transport.file_status import exists
 
 ADAPTERS_TOLD_MAX: Final = 32
 """At most this many of the most recently used LoRA adapters are reported to routers."""
@@ -155,7 +156,7 @@ class CacheSpaces:
         of the old adapter even after that. So the name then gets a random suffix, which no other engine shares.
         """
         path = Path(adapter.lora_path)
-        files = files_version(path) if path.exists() else ()  # files of the Hub do not change
+        files = files_version(path) if exists(path) else ()  # files of the Hub do not change
         version = adapter.lora_path, files
         known = self._adapters.get(adapter.lora_name)
         if known is not None and known.version == version and not adapter.load_inplace:
