@@ -20,7 +20,6 @@ is listed and otherwise ignored. With that tag, it must match the table. No I/O,
 from __future__ import annotations
 
 import base64
-import binascii
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -48,6 +47,7 @@ _FACTS_FIRST: Final = (
 _VERSION_MAX: Final = 255
 _ROLE_CHARS_MAX: Final = 64
 _NUMBER: Final = re.compile(r"0|[1-9][0-9]{0,19}")
+_PUBLIC_KEY: Final = re.compile(r"[A-Za-z0-9_-]{43}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,10 +162,7 @@ def _parse_number(name: str, text: str, minimum: int, maximum: int) -> int:
 
 
 def _parse_public_key(text: str) -> bytes:
-    try:
-        key = base64.b64decode(text + "=", altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
-        key = b""
+    key = base64.urlsafe_b64decode(text + "=") if _PUBLIC_KEY.fullmatch(text) else b""
     if len(key) != PUBLIC_KEY_BYTES or public_key_text(key) != text:  # accept only the canonical encoding
         raise ProtocolError(f"node metadata: its public key is not {PUBLIC_KEY_BYTES} bytes in base64url")
     return key

@@ -5,7 +5,6 @@ It also reports what could not be analysed because the log lacks the data. No I/
 from __future__ import annotations
 
 import json
-import os
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final
@@ -15,6 +14,7 @@ import msgspec
 from kvmesh.breaks.detector import ADVICE, Break, BreakDetector
 from kvmesh.breaks.parts import Parts, parts_of
 from kvmesh.prompts.body import Body, path_of
+from kvmesh.prompts.common_prefix import common_length
 from kvmesh.prompts.gateway_logs import Logged
 from kvmesh.transport.errors import SettingsError
 
@@ -98,6 +98,6 @@ def _parts(logged: Logged) -> Parts:
 
 def _example(example: Break, parts: dict[int, Parts]) -> dict[str, Any]:
     texts = [parts[number].text(example.part) for number in (example.previous, example.request)]
-    start = max(len(os.path.commonprefix(texts)) - CHARS_BEFORE, 0)  # noqa: RUF071 - these are not paths
+    start = max(common_length(texts) - CHARS_BEFORE, 0)
     before, after = (text[start : start + CHARS_SHOWN] for text in texts)
     return example._asdict() | {"before": before, "after": after}

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
+
+from kvmesh.prompts.common_prefix import common_length
 
 ELLIPSIS: Final = "\N{HORIZONTAL ELLIPSIS}"
 SHORT_CELLS: Final = 12
@@ -41,7 +42,7 @@ def without_shared_starts(texts: Collection[str]) -> dict[str, str]:
 
     shorter: dict[str, str] = {}
     for words in alike.values():
-        common = os.path.commonprefix(words)  # noqa: RUF071 - these are no paths
+        common = words[0][: common_length(words)]
         shared = re.sub(r"[^-_]*$", "", common)  # up to a separator
         if len(words) > 1 and len(shared) >= DROPPED_CELLS_MIN and max(map(len, words)) > SHORT_CELLS:
             shorter |= {word: ELLIPSIS + word[len(shared) :] for word in words}

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from os.path import commonprefix
 from typing import Any, Final
+
+from kvmesh.prompts.common_prefix import common_length
 
 SEQUENCES_MAX: Final = 4096
 """A request counts as at most this many sequences."""
@@ -17,7 +18,7 @@ def count_in(*values: Any) -> int:
 def later_tokens(prompts: Any, first_tokens: int) -> int:
     """Estimate the tokens that the later prompts of a batch add, without the prefix that all share."""
     try:
-        shared = len(commonprefix(prompts))  # noqa: RUF071 - texts or lists of tokens, not paths
+        shared = common_length(prompts)
         unshared = sum(len(prompt) - shared for prompt in prompts[1:])
     except (TypeError, LookupError):
         return 0
