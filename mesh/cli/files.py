@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 STDIN = Path("-")
 UNPACKED_BYTES_MAX = 1 << 30
 """The limit on the decompressed size of a gzip file: a few MiB can expand to more than the host's memory."""
+JSON_DEPTH_MAX = 1000
+"""The limit on nested lists and objects. The parser's own depends on the Python release and on the stack's size."""
 
 
 def read_bytes(path: Path, *, flag: str) -> bytes:
@@ -42,12 +44,29 @@ def read_text(path: Path, flag: str) -> str:
         raise SettingsError(f"{flag} {path}: {error}") from None
 
 
+def parse_json(text: str | bytes, **hooks: Any) -> Any:
+    """Decode a user's JSON, with the `hooks` of `json.loads`. Raises `ValueError`, also beyond `JSON_DEPTH_MAX`."""
+    if _is_too_deep(text.encode(errors="replace") if isinstance(text, str) else text):
+        raise ValueError(f"it is nested too deeply: over {JSON_DEPTH_MAX:,} levels")
+    return json.loads(text, **hooks)
+
+
+def _is_too_deep(data: bytes) -> bool:
+    if data.count(b"[") + data.count(b"{") <= JSON_DEPTH_MAX:
+        return False
+
+    from kvmesh.prompts.json_shape import BLOCK_BYTES, JsonShape
+
+    shape = JsonShape()
+    for offset in range(0, len(data), BLOCK_BYTES):
+        shape.add(data[offset : offset + BLOCK_BYTES])
+    return shape.depth_max > JSON_DEPTH_MAX
+
+
 def json_items(text: str, source: str) -> list[tuple[str, Any]]:
     """Parse JSON lines, a JSON list or a single JSON value into (location for error messages, value) pairs."""
     try:
-        whole = json.loads(text)
-    except RecursionError:
-        raise SettingsError(f"{source}: its JSON is nested too deeply") from None
+        whole = parse_json(text)
     except ValueError as error:
         if text.lstrip().partition("\n")[0].strip() in ("[", "{"):  # pretty-printed JSON, not JSON lines
             raise SettingsError(f"{source}: invalid JSON: {error}") from None
@@ -65,10 +84,9 @@ def _json_lines(text: str, source: str) -> list[tuple[str, Any]]:
         if not line.strip():
             continue
         try:
-            items.append((f"{source}, line {number}", json.loads(line)))
-        except (ValueError, RecursionError) as error:
-            why = "it is nested too deeply" if isinstance(error, RecursionError) else error
-            raise SettingsError(f"{source}, line {number}: invalid JSON: {why}") from None
+            items.append((f"{source}, line {number}", parse_json(line)))
+        except ValueError as error:
+            raise SettingsError(f"{source}, line {number}: invalid JSON: {error}") from None
     return items
 
 
@@ -192,8 +210,8 @@ def _json(data: bytes, source: str) -> Any:
         text = _decoded(data)
         if not text.strip():
             raise ValueError("it is empty")
-        return json.loads(text, object_pairs_hook=_object, parse_constant=_no_number, parse_float=_number)
-    except (ValueError, RecursionError) as error:
+        return parse_json(text, object_pairs_hook=_object, parse_constant=_no_number, parse_float=_number)
+    except ValueError as error:
         raise SettingsError(f"{source} is not JSON: {error}") from None
 
 

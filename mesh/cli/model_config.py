@@ -6,7 +6,6 @@ states add a third. A new architecture may cache something else, so the result i
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
@@ -14,7 +13,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 
 from kvmesh.cli.bench import MODELS
-from kvmesh.cli.files import read_bytes
+from kvmesh.cli.files import parse_json, read_bytes
 from kvmesh.discovery.text import decode_text
 from kvmesh.replay.defaults import CHECKPOINT_SHARE
 from kvmesh.transport.errors import SettingsError
@@ -108,8 +107,8 @@ def size_by_config(path: Path, kv_dtype: str) -> TokenSize:
         path /= "config.json"
     data = read_bytes(path, flag="--model")
     try:
-        whole = msgspec.convert(json.loads(decode_text(data)), _Config)  # `json` accepts Infinity, as transformers does
-    except (msgspec.ValidationError, ValueError, RecursionError) as error:
+        whole = msgspec.convert(parse_json(decode_text(data)), _Config)  # `json` accepts Infinity, as transformers does
+    except (msgspec.ValidationError, ValueError) as error:
         raise SettingsError(f"--model {path} is not a model's config.json: {error}; {SET_SIZE}") from None
 
     modelopt = path.with_name("hf_quant_config.json")
@@ -130,9 +129,9 @@ def _modelopt_quantization(path: Path) -> dict[str, Any]:
     """Older ModelOpt checkpoints keep their quantization in a file of its own, which vLLM reads too."""
     data = read_bytes(path, flag="--model")
     try:
-        fields = msgspec.convert(json.loads(decode_text(data)), dict[str, Any])
+        fields = msgspec.convert(parse_json(decode_text(data)), dict[str, Any])
         return msgspec.convert(fields.get("quantization", fields), dict[str, Any])
-    except (msgspec.ValidationError, ValueError, RecursionError) as error:
+    except (msgspec.ValidationError, ValueError) as error:
         raise SettingsError(f"--model: {path} cannot be read: {error}; give --kv-cache-dtype") from None
 
 

@@ -21,7 +21,7 @@ from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import IO, Any, Final
 
-from kvmesh.cli.files import STDIN, json_items
+from kvmesh.cli.files import STDIN, json_items, parse_json
 from kvmesh.discovery.text import decode_text
 from kvmesh.prompts.gateway_logs import Logged, Request, gateway_requests, output_tokens_in, time_in
 from kvmesh.prompts.trace_format import is_trace_start
@@ -189,8 +189,8 @@ def items_in(raw: IO[bytes], name: str, skips: Callable[[bytes], bool] = lambda 
         if not line.strip():
             continue
         try:
-            yield f"{name}, line {number}", json.loads(line)
-        except (ValueError, RecursionError) as error:
+            yield f"{name}, line {number}", parse_json(line)
+        except ValueError as error:
             if not skips(line):
                 raise SettingsError(f"{name}, line {number}: invalid JSON: {error}") from None
 

@@ -56,6 +56,7 @@ class JsonShape:
     containers: int = 0
     values: int = 0
     token_ids: int = 0
+    depth_max: int = 0
     separators: list[int] = field(default_factory=list)
     """The offsets of the outer object's braces, and of its own colons and commas."""
     _depth: int = 0
@@ -91,6 +92,7 @@ class JsonShape:
         marks = codes[positions]
         steps = _STEPS[marks]
         depths = np.cumsum(steps, dtype=np.int32) + self._depth
+        self.depth_max = int(depths.max(initial=self.depth_max))
         self._depth += int(steps.sum(dtype=np.int32))
 
         is_comma = marks == _COMMA

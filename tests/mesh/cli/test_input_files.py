@@ -174,6 +174,20 @@ def test_replay_describes_trace_format_on_error(tmp_path, capsys, text, said):
     assert said in replay(tmp_path, capsys, text)[1]
 
 
+@pytest.mark.parametrize("command", [["breaks"], ["replay", "--nodes=1"], ["locate", "--tokens=a.jsonl", "--space"]])
+@pytest.mark.parametrize("depth", [1001, 20_000])
+def test_valid_json_beyond_the_depth_limit_is_rejected(tmp_path, capsys, monkeypatch, command, depth):
+    monkeypatch.chdir(tmp_path)
+    line = json.dumps(CHAT | {"tools": "DEEP"}).replace('"DEEP"', "[" * depth + "]" * depth)
+    assert main([*command, str(save(tmp_path, "a.jsonl", f"{line}\n"))]) == 2
+    assert "nested too deeply" in capsys.readouterr().err
+
+
+def test_brackets_in_texts_and_side_by_side_are_no_depth():
+    document = {"code": '\\"' + "[" * 5000, "items": [[]] * 5000}
+    assert files.parse_json(json.dumps(document)) == document
+
+
 def test_deeply_nested_config_is_rejected(tmp_path, capsys):
     assert main(["agent", "--config", str(save(tmp_path, "a.toml", f"join = {'[' * 5000}{']' * 5000}"))]) == 2
     assert "nested too deeply" in capsys.readouterr().err
