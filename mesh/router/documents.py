@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from hashlib import blake2b
+from hashlib import sha256
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -27,6 +27,8 @@ MARK: Final = "order"
 ANY: Final = "any"
 PREFIXES_MAX: Final = 500_000
 """How many of the most recently sent prefixes are remembered. Each takes some 100 bytes."""
+DIGEST_BYTES: Final = 16
+"""Of SHA-256, which costs little more than half of Python 3.14's BLAKE2b on short texts."""
 MOVABLE_MAX: Final = 256
 """The most documents that are reordered. A request that marks more keeps its original order."""
 STEPS_MAX: Final = 2_000
@@ -233,9 +235,9 @@ def _digest(value: Any) -> bytes:
         text = msgspec.json.encode(value)
     except UnicodeEncodeError:
         text = _encode_leniently(value)
-    return blake2b(text, digest_size=16).digest()
+    return sha256(text).digest()[:DIGEST_BYTES]
 
 
 def _digest_of(path: bytes, piece: bytes) -> bytes:
     """The hash of the prefix `path` extended by `piece`."""
-    return blake2b(path + piece, digest_size=16).digest()
+    return sha256(path + piece).digest()[:DIGEST_BYTES]
