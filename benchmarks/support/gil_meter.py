@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import sys
+import sysconfig
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -29,8 +29,8 @@ class GilMeter:
     """
 
     def __init__(self, folder: Path) -> None:
-        if sys.version_info[:2] != (3, 11) or not shutil.which("cc"):
-            raise Skip("the GIL meter needs Python 3.11 and a C compiler")
+        if sysconfig.get_config_var("Py_GIL_DISABLED") or not shutil.which("cc"):
+            raise Skip("the GIL meter needs a Python with a GIL, and a C compiler")
 
         library = folder / "gil_meter.so"
         subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, Path(__file__).with_suffix(".c")], check=True)

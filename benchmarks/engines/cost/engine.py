@@ -187,6 +187,8 @@ class MeteredEngine(real_scheduler.RealSchedulerVllm):  # type: ignore[misc]
 def metered_engine(connector_name: str, model_name: str) -> Iterator[MeteredEngine]:
     """An engine for one of `MODELS`, with one of `CONNECTORS`."""
     with (
+        # Without a driver, torch's CUDA build looks for one in each call. With a GPU, it remembers the count.
+        mock.patch.object(torch.cuda, "device_count", lambda: 0),  # noqa: PT008 - a mock would cost more than the call
         TemporaryDirectory() as folder,
         CONNECTORS[connector_name]() as connector,
         closing(MeteredEngine(Path(folder), connector, MODELS[model_name])) as engine,
