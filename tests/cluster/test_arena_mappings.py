@@ -33,7 +33,7 @@ for module, names in (
     for name in [name for name in dir(module) if name.startswith(names)]:
         delattr(module, name)
 """
-"""A script that removes the names that Debian's Python 3.11 has and conda-forge's 3.11.17 lacks."""
+"""A script that removes the names that Debian's Python has and conda-forge's lacks."""
 
 
 @pytest.mark.parametrize("backend", BACKENDS)

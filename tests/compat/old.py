@@ -22,7 +22,7 @@ def extract(folder: Path, *paths: str, commit: str = "50b9dfe") -> Path:
     if ran.returncode:
         pytest.skip(f"this clone lacks the commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(ran.stdout)) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.12 and 3.13 warn without one
+        archive.extraction_filter = tarfile.data_filter  # Python 3.12 and 3.13 warn without one
         archive.extractall(folder)
     return folder
 

@@ -1,6 +1,5 @@
 """Tiny models with a real forward pass: a hit from a peer gives the log probabilities of a hit in vLLM's own cache."""
 
-import contextlib
 import json
 import re
 import shlex
@@ -15,6 +14,7 @@ from tokenizers.pre_tokenizers import Split
 from transformers import PreTrainedTokenizerFast
 
 from tests.cuda.hosts import PHYSICAL_GPUS, ROOT, prompt
+from tests.support.http_errors import ignoring_failure
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
@@ -44,7 +44,7 @@ def readme_flags():
 
 def is_ready(router):
     with (
-        contextlib.suppress(OSError),
+        ignoring_failure(),
         urllib.request.urlopen(f"http://{router.ready['proxy_address']}/v1/models") as got,
     ):
         return json.load(got)["data"]

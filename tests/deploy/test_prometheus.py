@@ -22,6 +22,7 @@ import kvmesh
 from tests.deploy.support import DEPLOY, ROOT
 from tests.support.chunks import SPACE, chain_of, put
 from tests.support.cluster import Cluster
+from tests.support.http_errors import ignoring_failure
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -109,11 +110,9 @@ def test_every_dashboard_query_and_alert_series_returns_data(tmp_path: Path) -> 
         ):
 
             def values(query: str) -> list[float]:
-                try:
-                    with urllib.request.urlopen(url + urllib.parse.quote(query)) as answer:
-                        found = [float(series["value"][1]) for series in json.load(answer)["data"]["result"]]
-                except urllib.error.URLError:  # Prometheus is still starting
-                    return []
+                found = []  # while Prometheus is still starting
+                with ignoring_failure(), urllib.request.urlopen(url + urllib.parse.quote(query)) as answer:
+                    found = [float(series["value"][1]) for series in json.load(answer)["data"]["result"]]
                 return [] if any(map(math.isnan, found)) else found
 
             wait_until(lambda: values('up{job="kvmesh"}') == [1, 1, 1, 1], 30, "all nodes are scraped")

@@ -11,6 +11,8 @@ from collections.abc import Generator
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis.strategies import none
 
 from tests.support import leaks
 
@@ -27,6 +29,9 @@ def pytest_sessionstart() -> None:
 
 def pytest_collection_finish() -> None:
     """Freeze the objects that imports created, so that later garbage collections skip them."""
+    # Hypothesis registers its generator in its first test, and warns unless the collector sees who refers to it.
+    given(none())(lambda _: None)()
+
     gc.collect()
     gc.freeze()
 

@@ -9,7 +9,8 @@ from urllib.parse import urlsplit
 
 from kvmesh.prompts import json_shape
 
-DEEP_LISTS = b"[" * 5000 + b"]" * 5000
+DEEP_LISTS = b"[" * 1200 + b"]" * 1200
+"""Beyond the recursion limit of Python functions, and within that of every supported Python's parser."""
 
 
 def dumped(document):
@@ -41,6 +42,7 @@ FORMS = {
     "gzip": (lambda document: gzip.compress(dumped(document)), "gzip"),
     "gzip in two members": (in_two_members, "gzip"),
     "deflate": (lambda document: zlib.compress(dumped(document)), "deflate"),
+    "deep": (with_deep_lists, ""),
 }
 """How a document is sent: its bytes, and their ``Content-Encoding``. All keep their cache-aware routing."""
 UNREAD_FORMS = {
@@ -48,14 +50,6 @@ UNREAD_FORMS = {
     "and NaN": (lambda document: dumped(document | {"x": [[]] * json_shape.CONTAINERS_MAX, "y": float("nan")}), ""),
     "a long number and NaN": (lambda document: dumped(document | {"x": 10**500, "y": float("nan")}), ""),
 }
-
-# Python 3.11 cannot decode so many levels, but 3.13 can.
-try:
-    json.loads(DEEP_LISTS)
-except RecursionError:
-    UNREAD_FORMS["deep"] = (with_deep_lists, "")
-else:
-    FORMS["deep"] = (with_deep_lists, "")
 
 
 def post(url, body, encoding="", key=""):

@@ -26,6 +26,7 @@ from typing import Any
 
 from benchmarks.support.package_path import LINKS
 from kvmesh.demo.model import cache_folder
+from tests.support.http_errors import ignoring_failure
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -73,10 +74,9 @@ class Server:
 
         def ready() -> bool:
             assert self._process.poll() is None, f"{self.name} has ended:\n{self.log[-8000:]}"
-            try:
+            with ignoring_failure():
                 return bool(self.get("/health", timeout_s=5.0) is not None)
-            except OSError:
-                return False
+            return False
 
         wait_until(ready, START_TIMEOUT_S, f"{self.name} answers", every_s=0.2)
 

@@ -14,6 +14,7 @@ import pytest
 import torch
 
 import kvmesh
+from tests.support.http_errors import ignoring_failure
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
@@ -40,7 +41,7 @@ def test_example_script_serves_with_disaggregated_prefill_and_decode(tmp_path):
         body = json.dumps({"prompt": random.choices(range(1000), k=800), "max_tokens": 2}).encode()
         url = f"http://127.0.0.1:{environment['PORT']}/v1/completions"
         request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
-        with contextlib.suppress(OSError), urllib.request.urlopen(request, timeout=60) as response:
+        with ignoring_failure(), urllib.request.urlopen(request, timeout=60) as response:
             cached = (json.load(response)["usage"]["prompt_tokens_details"] or {}).get("cached_tokens")
             if response.headers["x-kvmesh-prefill-node"]:
                 assert not cached

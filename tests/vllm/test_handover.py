@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
+from tests.support.http_errors import ignoring_failure
 from tests.support.ports import free_port
 from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
@@ -85,11 +86,9 @@ def prompt_count(pair):
 
 
 def prefill_node(router, prompt):
-    try:
-        with router.post("/v1/completions", {"prompt": prompt, "max_tokens": 2}) as response:
-            return response.headers.get("x-kvmesh-prefill-node", "")
-    except OSError:
-        return None
+    with ignoring_failure(), router.post("/v1/completions", {"prompt": prompt, "max_tokens": 2}) as response:
+        return response.headers.get("x-kvmesh-prefill-node", "")
+    return None
 
 
 @pytest.fixture(autouse=True)
@@ -207,11 +206,9 @@ def test_handover_works_behind_vllm_router(pair, tmp_path):
         request = urllib.request.Request(
             f"http://127.0.0.1:{port}/v1/completions", json.dumps(body).encode(), {"Content-Type": "application/json"}
         )
-        try:
-            with opener.open(request, timeout=120) as response:
-                return json.load(response)["choices"][0]["token_ids"]
-        except OSError:
-            return None
+        with ignoring_failure(), opener.open(request, timeout=120) as response:
+            return json.load(response)["choices"][0]["token_ids"]
+        return None
 
     environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
     with (

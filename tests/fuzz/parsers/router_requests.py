@@ -100,7 +100,8 @@ def any_request(choices: Choices) -> Request:
         case "gzip":
             return Request(path, headers | {"Content-Encoding": "gzip"}, gzip.compress(data), data)
         case "nested":
-            depth = 450 + choices.below(60)  # around Python's recursion limit
+            # Each is two levels: around the recursion limit of Python functions, and far beyond it.
+            depth = choices.of((450, 450, 4000)) + choices.below(60)
             data = data.replace(choices.of((b'"yes"', b'"r"', b'"t"')), b'[{"content":' * depth + b"0" + b"}]" * depth)
     return Request(path, headers, data, data)
 

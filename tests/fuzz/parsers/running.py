@@ -40,8 +40,7 @@ HARNESSES = {
 }
 INPUT_BYTES_MAX = 600
 MEMORY_SAMPLE = 8
-"""Memory is slow to measure, so one input in this many is measured. Its bytes decide, so a replay measures it too.
-Each measurement leaks a few KiB in Python 3.11's tracemalloc, so a run grows by up to 1 MiB a second."""
+"""Memory is slow to measure, so one input in this many is measured. Its bytes decide, so a replay measures it too."""
 
 
 class LoggedErrors(logging.Handler):

@@ -55,6 +55,28 @@ def test_handover_of_a_client_is_dropped_and_nothing_else(form):
     run(scene)
 
 
+@pytest.mark.slow  # the largest bodies
+@pytest.mark.parametrize("depth", [480, 4000, 11_000, 39_000, 300_000])
+@pytest.mark.parametrize("place", ["content", "part", "tools", "cache_salt", PARAMS, "unknown"])
+def test_nested_request_reaches_its_model_whatever_depth_the_parser_has(place, depth):
+    documents = {
+        "content": chat("DEEP", "coder"),
+        "part": chat([{"type": "text", "text": TEXT, "order": "any"}, {"type": "x", "x": "DEEP"}], "coder"),
+        "tools": chat(TEXT, "coder", tools=[{"type": "function", "function": {"name": "f", "parameters": "DEEP"}}]),
+    }
+    document = documents.get(place) or chat(TEXT, "coder", **{place: "DEEP"})
+    nested = b'[{"content":' * depth + b"0" + b"}]" * depth
+
+    async def scene(door):
+        for _ in range(2):  # the second is compared with the first
+            response = await door.send(CHAT, json.dumps(document).encode().replace(b'"DEEP"', nested))
+
+            assert response.status == 200
+            assert nested in door.engines[1].got.pop()
+
+    run(scene, *two_models())
+
+
 @pytest.mark.parametrize("form", FORMS)
 def test_documents_follow_the_shared_order(form):
     def asking(names):

@@ -1,0 +1,15 @@
+"""For polling a server with urllib."""
+
+import contextlib
+from urllib.error import HTTPError
+
+
+@contextlib.contextmanager
+def ignoring_failure():
+    """Ignore a failed request. An `HTTPError` holds its connection, and Python 3.14 warns if that stays open."""
+    try:
+        yield
+    except HTTPError as error:
+        error.close()
+    except OSError:
+        pass
