@@ -29,9 +29,9 @@ log = logging.getLogger(__name__)
 def run(settings: AgentSettings, on_ready: Ready) -> None:
     """Run an agent until SIGTERM, SIGINT or a drain. Raises `SettingsError` if it cannot listen or has no memory."""
 
-    async def main(stopping: asyncio.Event) -> None:
+    async def main(stopping: asyncio.Event, report_ready: Ready) -> None:
         async with open_agent(settings) as agent:
-            on_ready(agent.facts())
+            report_ready(agent.facts())
             agent.leaving.on_drained = stopping.set
             tasks: list[asyncio.Task[Any]] = []
             if not settings.huge_pages:  # huge pages are already allocated
@@ -49,7 +49,7 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    run_until_signal(main)
+    run_until_signal(main, on_ready)
 
 
 async def _preallocate(arena: Arena, on_overflow: Callable[[PlacementWarning], None]) -> None:

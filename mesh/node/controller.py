@@ -19,13 +19,13 @@ from kvmesh.transport import open_zmq
 def run(settings: ControllerSettings, on_ready: Ready) -> None:
     """Run a controller until SIGTERM or SIGINT. Raises `SettingsError` for an address that it cannot listen on."""
 
-    async def main(stopping: asyncio.Event) -> None:
+    async def main(stopping: asyncio.Event, report_ready: Ready) -> None:
         async with open_controller(settings) as node:
-            on_ready(node.facts())
+            report_ready(node.facts())
             await stopping.wait()
             node.begin_to_stop()
 
-    run_until_signal(main)
+    run_until_signal(main, on_ready)
 
 
 @asynccontextmanager

@@ -464,15 +464,21 @@ async def _open_gossip(settings: NodeSettings, bind: str, advertise: str, keyrin
     )
 
 
-def run_until_signal(main: Callable[[asyncio.Event], Awaitable[None]]) -> None:
-    """Run `main(stopping)` on a new loop. SIGTERM and SIGINT set the event, and `main` then returns."""
+def run_until_signal(main: Callable[[asyncio.Event, Ready], Awaitable[None]], on_ready: Ready) -> None:
+    """Run `main(stopping, report_ready)` on a new loop. SIGTERM and SIGINT set the event, and `main` then returns."""
+
+    def report_ready(facts: dict[str, Any]) -> None:
+        # The node's tables exist now, and live as long as it does. From Python 3.14 on, the garbage collector walks
+        # every dict, even one of a million keys that cannot be part of a cycle. It skips those that are frozen.
+        gc.freeze()
+        on_ready(facts)
 
     async def run() -> None:
         stopping = asyncio.Event()
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stopping.set)
-        await main(stopping)
+        await main(stopping, report_ready)
         log.info("stopped")
 
     # Shells and containers often start a process with a soft limit of 1,024 open files, which it may raise itself.
@@ -482,6 +488,5 @@ def run_until_signal(main: Callable[[asyncio.Event], Awaitable[None]]) -> None:
 
     # A node allocates hundreds of thousands of short-lived objects, rarely in cycles, and has as many long-lived ones.
     # With the default thresholds, garbage collection takes a fifth of the time of a fetch of small chunks.
-    gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     asyncio.run(run())
