@@ -3,6 +3,7 @@
 Startup:
 
     __main__, entry   run a command, and turn errors into exit codes
+    stack_limit       the stack size of agent, controller and router
     app               the list of all commands, and the layout of their help
 
 Commands:

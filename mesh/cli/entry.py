@@ -17,11 +17,13 @@ from collections.abc import Sequence
 import typer
 
 from kvmesh.cli.output import ERROR, printable
+from kvmesh.cli.stack_limit import restart_if_stack_is_large
 from kvmesh.transport.errors import KVMeshError
 
 INTERRUPTED = 128 + signal.SIGINT
 TERMINATED = 128 + signal.SIGTERM
 PIPE_CLOSED = 128 + signal.SIGPIPE
+NODE_COMMANDS = ("agent", "controller", "router")
 HELP_COLUMNS_MAX = 120
 """The maximum width of help output, in terminal columns."""
 
@@ -29,6 +31,8 @@ HELP_COLUMNS_MAX = 120
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command (default: the process's own arguments) and return its exit code."""
     given = list(sys.argv[1:] if arguments is None else arguments)
+    if arguments is None and given and given[0] in NODE_COMMANDS:
+        restart_if_stack_is_large()
     if os.getpid() == 1:
         # Linux drops the signals that a container's first process does not handle. A pod that is deleted while it
         # starts would run on for its whole grace period.
