@@ -35,21 +35,11 @@ SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/e
 	tests/mesh/engines/test_engine_names.py
 
 ##@ Try it
-.PHONY: demo demo-conda hosts
+.PHONY: demo hosts
 
 demo: $(MADE)/demo $(MADE)/package ## two engines share a real model's KV cache; ARGS=--stay: explore it
 	@echo "==> demo: a controller, three agents and two engines on loopback" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/kvmesh demo $(ARGS)
-
-# conda-forge's Python lacks system calls that others have (transport/syscalls.py).
-ifeq ($(shell command -v micromamba),)
-demo-conda:
-	@echo "==> demo-conda: skipped, since micromamba is not installed" >&2
-else
-demo-conda: $(MADE)/conda $(MADE)/package ## the demo on conda-forge's Python; needs micromamba
-	@echo "==> demo-conda: the demo on conda-forge's $$(.venv/conda/bin/python --version)" >&2
-	@KVMESH_CACHE="$(CURDIR)/.cache" .venv/conda/bin/python -m kvmesh.cli demo $(ARGS)
-endif
 
 # -s shows the progress that these tests print. Without root or a tool they are skipped, with the reason.
 hosts: $(MADE)/dev $(MADE)/package ## three hosts in network namespaces; needs root
@@ -109,7 +99,7 @@ distclean: clean ## also remove .venv and the downloaded models
 	@rm -rf .venv .cache build kvmesh.egg-info transport/*.so
 
 ##@ More tests
-.PHONY: test-all test-long test-exclusive stranger coverage test-properties test-image-python nightly
+.PHONY: test-all test-long test-exclusive stranger coverage test-properties nightly
 
 test-all: test test-long test-exclusive ## test, test-long and test-exclusive
 
@@ -122,8 +112,8 @@ test-exclusive: $(MADE)/dev $(MADE)/package ## the tests that need a core to the
 	@echo "==> test-exclusive: without parallel workers" >&2
 	@$(BIN)/python -m pytest -m exclusive $$(grep -rlF --include='test_*.py' mark.exclusive tests) $(ARGS)
 
-stranger: ## test and demo as another user, with 16 faked cores
-	@$(PYTHON) -m tests.stranger $(or $(ARGS),test demo)
+stranger: ## test and demo as another user; ONLY_PYTHON=3.15: on that
+	@"$(PYTHON)" -m tests.stranger $(addprefix --only-python=,$(ONLY_PYTHON)) $(or $(ARGS),test demo)
 
 # One worker a core: traced processes need more CPU time, and starved agents miss their deadlines. For the same reason
 # the tests that start real processes are left to make test-long. The commit seeds the order, so a failure repeats.
@@ -141,10 +131,6 @@ test-properties: WORKERS = logical
 test-properties: $(MADE)/dev $(MADE)/package ## the Hypothesis tests with 600 examples each
 	@$(BIN)/python -m pytest $(PARALLEL) -m "hypothesis and not cluster" --hypothesis-profile=nightly --durations=10 $(ARGS)
 
-test-image-python: $(MADE)/image-python ## the fast tests on the Python version of the image
-	@echo "==> test-image-python: $$(.venv/image-python/bin/python --version)" >&2
-	@.venv/image-python/bin/python -m pytest $(or $(ARGS),$(PARALLEL) -m "$(FAST)")
-
 nightly: $(MADE)/venv ## the slow suites; ARGS=--failed repeats what failed
 	@$(BIN)/python -m tests.nightly $(ARGS)
 
@@ -152,8 +138,8 @@ nightly: $(MADE)/venv ## the slow suites; ARGS=--failed repeats what failed
 .PHONY: test-transformers test-vllm test-vllm-classes test-cuda test-clients test-sglang test-newest test-releases
 .PHONY: test-newest-transformers test-newest-vllm test-newest-sglang
 
-test-transformers: $(MADE)/other-transformers $(MADE)/package ## the engine on the newest supported transformers
-	@echo "==> test-transformers: $(TRANSFORMERS_NEWEST)" >&2
+test-transformers: $(MADE)/other-transformers $(MADE)/package ## the engine on the oldest supported transformers
+	@echo "==> test-transformers: $(TRANSFORMERS_OTHER)" >&2
 	@.venv/other/bin/python -m pytest -q tests/mesh/engines/transformers $(PARALLEL) \
 		-k "not without_arguments and not put_get" $(ARGS)
 
@@ -194,7 +180,7 @@ test-releases: $(MADE)/dev $(MADE)/package $(MADE)/releases ## the source of eac
 	@KVMESH_RELEASES="$(RELEASE_FOLDERS)" $(BIN)/python -m pytest -q $(SOURCE_TESTS) $(ARGS)
 
 test-newest-transformers: ## test-transformers on the latest release
-	@$(MAKE) --no-print-directory test-transformers TRANSFORMERS_NEWEST=transformers
+	@$(MAKE) --no-print-directory test-transformers TRANSFORMERS_OTHER=transformers
 
 # vLLM 0.36's API server requires meteorjson, which the pinned release does not install.
 test-newest-vllm: $(MADE)/vllm $(MADE)/package ## test-vllm-classes on the latest release
@@ -205,7 +191,8 @@ test-newest-sglang: $(MADE)/sglang $(MADE)/package ## test-sglang on the latest 
 	@$(call install-newest,sglang)
 	@PYTHONPATH="$(LINKS):.venv/newest/sglang" $(SGLANG_CLASSES) $(ARGS)
 
-install-newest = rm -rf .venv/newest/$(1); $(PIP) install --no-deps --target .venv/newest/$(1) $(1) $(2); \
+install-newest = rm -rf .venv/newest/$(1); \
+	$(call pip-of,.venv/$(1)) install --no-deps --target .venv/newest/$(1) $(1) $(2); \
 	echo "==> $@: $$(basename .venv/newest/$(1)/$(1)-*.dist-info .dist-info)" >&2
 
 ##@ Test under faults
@@ -262,9 +249,9 @@ test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA, systemd, a power cut, N
 ##@ Test deployments
 .PHONY: test-install test-helm test-kubernetes test-pods test-image test-ray test-workflows
 
-test-install: $(MADE)/dev $(MADE)/package ## versions, upgrades and the slim install
+test-install: $(MADE)/dev $(MADE)/package ## versions, upgrades and the plain install
 	@echo "==> test-install: pip installs kvmesh outside this folder" >&2
-	@KVMESH_TEST_INSTALL=1 $(BIN)/python -m pytest -q tests/deploy/test_install.py $(ARGS)
+	@KVMESH_TEST_INSTALL=1 $(BIN)/python -m pytest -q -rP tests/deploy/test_install.py $(ARGS)
 
 test-helm: $(MADE)/dev $(MADE)/package $(MADE)/helm ## lint and render the Helm chart
 	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" $(BIN)/python -m pytest -q tests/deploy/test_helm.py -k "not install" $(ARGS)

@@ -10,7 +10,7 @@ from setuptools import Extension, find_packages, setup
 from setuptools.command.build_py import build_py
 
 ROOT = Path(__file__).parent
-RELEASE = "0.7.0"
+RELEASE = "0.8.0.dev"
 """Between releases, the next one with ``.dev``: see CONTRIBUTING.md."""
 
 

@@ -1,5 +1,6 @@
 """Store tensors in the mesh and read them back, without any engine.
 
+    pip install '.[torch]'            # in a clone
     kvmesh agent &                    # once on this host
     python examples/put_get.py        # on this host, or on another one that has joined
 

@@ -62,14 +62,6 @@ SIZE_UNITS = {"": 1, "B": 1, "KIB": 1 << 10, "MIB": 1 << 20, "GIB": 1 << 30, "TI
 SIZE_UNITS |= {unit.removesuffix("B"): size for unit, size in SIZE_UNITS.items()}  # 64Gi and 64G, as in Kubernetes
 
 
-def install_command(extra: str) -> str:
-    """The pip command that installs an optional extra of kvmesh.
-
-    It installs from git, because kvmesh is not on PyPI, where anybody could register the name.
-    """
-    return f'pip install "kvmesh[{extra}] @ git+<the address you cloned from>"'
-
-
 def socket_default() -> Path:
     """Where a client finds the local agent's socket.
 

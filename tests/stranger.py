@@ -5,7 +5,8 @@ Their machine has 16 cores (faked), a terminal, a company's proxy, a long ``TMPD
 descriptors and another time zone. They have settings for a kvmesh cluster of their own, and an agent, which no target
 may contact. If root calls this, the stranger is the user ``nobody``; otherwise the caller. No account is created.
 
-It needs only the standard library.
+With ``--only-python 3.15`` their machine has no other Python; that one is conda-forge's, so it needs micromamba.
+Otherwise this needs only the standard library.
 """
 
 from __future__ import annotations
@@ -63,6 +64,27 @@ class Stranger:
         for path in (self.home, *self.home.rglob("*")):
             self.own(path)
 
+    @property
+    def path(self) -> str:
+        """Where the stranger's programs are. Root's own, such as pyenv's, are closed to others."""
+        return "/usr/local/bin:/usr/bin:/bin" if os.getuid() == 0 else os.environ["PATH"]
+
+    def path_with_only_python(self, version: str) -> str:
+        """Install that Python, and return a ``PATH`` that has it and all of the stranger's programs but other ones."""
+        python = self.home / "python"
+        source = ["--override-channels", "--channel=conda-forge"]
+        subprocess.run(["micromamba", "create", "-qy", f"--prefix={python}", *source, f"python={version}"], check=True)
+
+        folders = [Path(folder) for folder in reversed(self.path.split(":"))]
+        programs = {path.name: path for folder in folders for path in folder.glob("*") if not path.match("python*")}
+        programs |= {path.name: path for path in python.glob("bin/python*")}
+
+        links = self.home / "bin"
+        links.mkdir()
+        for name, program in programs.items():
+            (links / name).symlink_to(program)
+        return str(links)
+
     def own(self, path: Path) -> None:
         if os.getuid() == 0:
             os.chown(path, self.user.pw_uid, self.user.pw_gid)
@@ -73,11 +95,9 @@ class Stranger:
             for name, value in os.environ.items()
             if name not in CALLERS_OWN and not name.startswith(("XDG_", "KVMESH_"))
         }
-        if os.getuid() == 0:  # root's own programs, such as pyenv's, are closed to others
-            inherited["PATH"] = "/usr/local/bin:/usr/bin:/bin"
-
         account = {"HOME": str(self.home), "USER": self.user.pw_name, "LOGNAME": "firstname.lastname@example.com"}
         session = {
+            "PATH": self.path,
             "TMPDIR": str(self.temporary_folder),
             "XDG_RUNTIME_DIR": str(agent_socket.parents[1]),
             "TZ": "Asia/Kolkata",
@@ -166,7 +186,8 @@ def new_stranger() -> Iterator[Stranger]:
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("words", nargs="+", metavar="TARGET", help="a target, or a variable such as CORES=192")
-    words = parser.parse_args(arguments).words
+    parser.add_argument("--only-python", metavar="VERSION")
+    options = parser.parse_args(arguments)
 
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(DESCRIPTORS, hard_limit), hard_limit))
@@ -180,7 +201,11 @@ def main(arguments: Sequence[str]) -> int:
             bystanders.on_port(port)
         proxy = f"http://127.0.0.1:{bystanders.on_port(0)}"
 
-        code = stranger.make(["CORES=16", *words], stranger.environment(proxy, agent_socket))
+        environment = stranger.environment(proxy, agent_socket)
+        if options.only_python:
+            environment["PATH"] = stranger.path_with_only_python(options.only_python)
+
+        code = stranger.make(["CORES=16", *options.words], environment)
         contacted = bystanders.contacted()
 
     if contacted:

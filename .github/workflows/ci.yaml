@@ -21,17 +21,13 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
-      image: debian:12
+      image: python:3.14-bookworm
       # Tests create network namespaces, and share memory between processes.
       options: --privileged --init --shm-size 4g
     steps:
-      - name: Install git, and Python 3.11
-        run: |
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates curl git python3 python3-venv
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # tests/compat runs the released commits
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: bash .ci/run ${{ matrix.group }}

@@ -15,7 +15,7 @@ jobs:
     outputs:
       names: ${{ steps.list.outputs.names }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: list
         run: |
           names=$(python3 -m tests.nightly --list ${{ github.event.schedule != '17 2 * * 1-6' && '--weekly' || '' }})
@@ -30,23 +30,23 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
-      image: debian:12
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 4g
     steps:
-      - name: Install git, and Python 3.11
+      - name: Install the cache's compressor
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates curl git python3 python3-venv zstd
+          apt-get install -y -qq --no-install-recommends zstd
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # tests/compat runs the released commits
-      - uses: mamba-org/setup-micromamba@v2
-      - uses: actions/setup-node@v4 # the coding agents need a newer one than Debian's
+      - uses: mamba-org/setup-micromamba@v3
+      - uses: actions/setup-node@v7 # the coding agents need a newer one than Debian's
         if: matrix.part == 'clients'
         with:
-          node-version: 22
-      - uses: actions/cache@v4
+          node-version: 26
+      - uses: actions/cache@v6
         if: matrix.part == 'vllm-hybrid'
         with:
           path: .cache/vllm-reference
@@ -54,10 +54,10 @@ jobs:
           restore-keys: vllm-reference-
       - run: |
           bash .ci/run --only-setup
-          apt-get install -y -qq --no-install-recommends buildah debootstrap g++ libssl-dev ninja-build
+          apt-get install -y -qq --no-install-recommends buildah g++ libssl-dev ninja-build
           apt-get install -y -qq --no-install-recommends e2fsprogs mmdebstrap qemu-system-x86 xz-utils
       - run: make nightly ARGS="--job ${{ matrix.part }}"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: nightly-${{ matrix.part }}

@@ -11,6 +11,7 @@ import typer
 from kvmesh.cli.files import json_items, read_text
 from kvmesh.cli.options import AsJson
 from kvmesh.cli.output import Column, print_json, print_line, print_note, print_table
+from kvmesh.extras import install_command
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ def check(
         import torch
         from transformers import AutoTokenizer
     except ImportError:
-        raise SettingsError("kvmesh check needs transformers: `pip install transformers`") from None
+        raise SettingsError(f"kvmesh check needs transformers: {install_command('transformers')}") from None
     from msgspec.structs import asdict
 
     from kvmesh.engines.transformers.splice import check as checking

@@ -18,6 +18,7 @@ import typer
 
 from kvmesh.cli.output import ERROR, printable
 from kvmesh.cli.stack_limit import restart_if_stack_is_large
+from kvmesh.extras import needs
 from kvmesh.transport.errors import KVMeshError
 
 INTERRUPTED = 128 + signal.SIGINT
@@ -41,14 +42,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sys.stdout.reconfigure(errors="replace")  # names may have characters that the locale cannot encode
 
     try:
-        code = _run(given)
+        with needs("torch"):
+            code = _run(given)
         sys.stdout.flush()
     except KeyboardInterrupt:
         return INTERRUPTED
     except BrokenPipeError:
         _drop_stdout()
         return PIPE_CLOSED
-    except KVMeshError as error:
+    except (KVMeshError, ModuleNotFoundError) as error:
         return _fail(str(error))
     except typer.TyperException as error:
         return _fail(_usage_sentence(error))

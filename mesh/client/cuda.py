@@ -31,7 +31,11 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
-import torch
+
+from kvmesh.extras import needs
+
+with needs("torch"):
+    import torch
 
 from kvmesh.client import host_regions, registration
 from kvmesh.client.connection import Mappings

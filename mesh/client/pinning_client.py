@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from kvmesh.client.agent_client import AgentClient
 from kvmesh.client.connection import Mappings
+from kvmesh.extras import needs
 from kvmesh.protocol import messages as protocol
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 
@@ -43,7 +44,8 @@ class PinningClient(AgentClient):
         `wait`: block until the registration is done.
         `whole`: first wait for the agent to finish allocating its memory.
         """
-        import torch
+        with needs("torch"):
+            import torch
 
         from kvmesh.client import cuda
 

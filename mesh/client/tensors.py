@@ -12,7 +12,10 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-import torch
+from kvmesh.extras import needs
+
+with needs("torch"):
+    import torch
 
 from kvmesh.client import cuda
 from kvmesh.keys.namespace import Namespace, TensorSpec

@@ -10,7 +10,7 @@ import os
 from importlib.util import find_spec
 from pathlib import Path
 
-from kvmesh.settings import install_command
+from kvmesh.extras import PACKAGES, install_command
 from kvmesh.transport.errors import SettingsError
 
 NAME = "SmolLM2-135M-Instruct"
@@ -31,8 +31,9 @@ def cache_folder() -> Path:
 
 def check_packages() -> None:
     """Raises `SettingsError` if a package that engines need is missing."""
-    if find_spec("transformers") is None:
-        raise SettingsError(f"the demo's engines need transformers: {install_command('demo')}")
+    for package in PACKAGES["transformers"]:
+        if find_spec(package) is None:
+            raise SettingsError(f"the demo's engines need {package}: {install_command('demo')}")
 
 
 def given_model(folder: str) -> Path:

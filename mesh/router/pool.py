@@ -328,7 +328,7 @@ class EnginePool:
             await _paced(self._check, self.servers())
             await asyncio.sleep(CHECK_INTERVAL_MIN_S)
             with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL_S):  # Python 3.11's wait_for can swallow a cancellation
+                async with asyncio.timeout(CHECK_INTERVAL_S):
                     await self._must_check.wait()
 
     async def watch_sleep(self) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -19,7 +19,7 @@ METADATA = "from setuptools import build_meta; build_meta.prepare_metadata_for_b
 
 
 @pytest.mark.long  # fresh interpreters
-def test_sources_copied_into_image_build_and_slim_requirements_omit_torch(tmp_path: Path) -> None:
+def test_sources_copied_into_image_build_a_package(tmp_path: Path) -> None:
     for instruction, rest in stages()["build"]:
         *sources, target = rest.split()
         for source in sources if instruction == "COPY" else ():
@@ -28,10 +28,13 @@ def test_sources_copied_into_image_build_and_slim_requirements_omit_torch(tmp_pa
             else:
                 shutil.copy(ROOT / source, tmp_path / target)
     subprocess.run([sys.executable, "-c", METADATA], check=True, cwd=tmp_path, capture_output=True)
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    needed = project["dependencies"] + project["optional-dependencies"]["gateway"]
-    slim = {line for line in (tmp_path / "requirements-slim.txt").read_text().splitlines() if line[0] != "#"}
-    assert {requirement.partition(">")[0] for requirement in slim ^ set(needed)} == {"torch", "safetensors"}
+    assert list(tmp_path.glob("kvmesh-*.dist-info"))
+
+
+def test_the_image_and_hosted_ci_have_the_projects_python() -> None:
+    files = [DEPLOY / "Containerfile", *(ROOT / ".github/workflows").iterdir()]
+    for file in files:
+        assert set(re.findall(r"python:([\d.]+)", file.read_text())) == {(ROOT / ".python-version").read_text().strip()}
 
 
 def test_the_image_has_no_compiler_and_runs_as_a_user_who_owns_its_folders(monkeypatch: pytest.MonkeyPatch) -> None:

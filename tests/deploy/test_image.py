@@ -1,9 +1,8 @@
-"""``make image`` and ``make dist``. The base image is built with debootstrap, as registries may be unreachable."""
+"""``make image`` and ``make dist``. The base image is built from Debian, as registries may be unreachable."""
 
 import json
 import os
 import shutil
-import ssl
 import subprocess
 import tarfile
 import zipfile
@@ -17,7 +16,6 @@ pytestmark = [
     pytest.mark.timeout(1800),
     pytest.mark.skipif(not os.environ.get("KVMESH_TEST_IMAGE"), reason="it takes minutes: make test-image"),
 ]
-PACKAGES = "python3,python3-dev,python3-venv,python3-pip,python-is-python3,ca-certificates"
 START = "kvmesh agent --memory 16Mi --mesh-port 0 --gossip-port 0 --http-port off --json"
 
 
@@ -42,23 +40,15 @@ def kind(path):
 
 
 @pytest.mark.skipif(
-    os.geteuid() or not (shutil.which("buildah") and shutil.which("debootstrap")),
-    reason="it needs root, and Debian's buildah and debootstrap",
+    os.geteuid() or not all(map(shutil.which, ["buildah", "mmdebstrap", "micromamba"])),
+    reason="it needs root, micromamba, and Debian's buildah and mmdebstrap",
 )
 def test_an_agent_starts_from_the_image(tmp_path, monkeypatch):
     storage = f'[storage]\ndriver = "vfs"\ngraphroot = "{tmp_path}/graph"\nrunroot = "{tmp_path}/run"\n'
     (tmp_path / "storage.conf").write_text(storage)
     monkeypatch.setenv("CONTAINERS_STORAGE_CONF", str(tmp_path / "storage.conf"))
     monkeypatch.setenv("BUILDAH_ISOLATION", "chroot")
-    root = tmp_path / "root"
-    run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", root)
-    # Give the build this host's CA certificates, which a company's package cache may require.
-    shutil.copy(ssl.get_default_verify_paths().cafile, root / "etc/ssl/certs/ca-certificates.crt")
-    (root / "etc/pip.conf").write_text("[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n")
-    base = run("buildah", "from", "scratch")
-    run("buildah", "add", base, root, "/")
-    run("buildah", "config", "--env", "PATH=/usr/local/bin:/usr/sbin:/usr/bin", base)
-    run("buildah", "commit", "--rm", base, "localhost/base")
+    run("tests/deploy/base_image.sh", tmp_path / "root")
     image = run("make", "--silent", "image", "BUILDER=buildah", "ARGS=--build-arg BASE=localhost/base --pull=never")
     script = f"{START} >/tmp/ready & until test -s /tmp/ready; do kill -0 $! || exit 1; sleep 0.2; done; "
     script += "kvmesh nodes --json; test $(id -u) = 7950 && kill $! && wait $!"

@@ -1,4 +1,4 @@
-"""Package versioning, pip upgrades and the slim install, tested on a copy of the source in its own git repository."""
+"""Package versioning, pip upgrades and the plain install, tested on a copy of the source in its own git repository."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.support import DEPLOY, ROOT
+from tests.deploy.support import ROOT
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")]
@@ -87,15 +87,27 @@ def test_version_without_git_history_comes_from_env_var_or_fallback(source: Path
 
 @pytest.mark.skipif("KVMESH_TEST_INSTALL" not in os.environ, reason="it downloads packages: make test-install")
 @pytest.mark.timeout(900)
-def test_slim_install_upgrades_and_runs_agent_controller_and_router(source: Path, tmp_path: Path) -> None:
-    run(sys.executable, "-m", "venv", tmp_path / "slim")
-    pip, kvmesh = tmp_path / "slim/bin/pip", tmp_path / "slim/bin/kvmesh"
-    run(pip, "install", "--requirement", DEPLOY / "requirements-slim.txt")
-    for _ in range(2):
-        expected = commit(source)
-        run(pip, "install", "--no-deps", "--upgrade", f"git+file://{source}")
-        assert run(kvmesh, "--version") == f"kvmesh {expected}"
-    assert "torch" not in run(pip, "list")
+@pytest.mark.parametrize("origin", ["wheel", "git"])
+def test_plain_install_is_small_and_runs_the_nodes_and_replay(source: Path, tmp_path: Path, origin: str) -> None:
+    run(sys.executable, "-m", "venv", tmp_path / "plain")
+    pip, kvmesh = tmp_path / "plain/bin/pip", tmp_path / "plain/bin/kvmesh"
+    if origin == "git":
+        run(pip, "install", f"git+file://{source}")
+    expected = commit(source)
+    if origin == "git":
+        run(pip, "install", "--upgrade", f"git+file://{source}")
+    else:
+        run(pip, "wheel", "--no-deps", "--wheel-dir", tmp_path, source)
+        run(pip, "install", *tmp_path.glob("*.whl"))
+
+    assert run(kvmesh, "--version") == f"kvmesh {expected}"
+    size_mb = int(run("du", "--summarize", "--block-size=1MB", tmp_path / "plain").split()[0])
+    print(f"a plain install from {origin} has {size_mb} MB")
+    assert size_mb < 300
+
+    request = {"timestamp": 0, "input_length": 1024, "output_length": 8, "hash_ids": [1, 2]}
+    (tmp_path / "trace.jsonl").write_text("".join(f"{json.dumps(request | {'timestamp': ms})}\n" for ms in (0, 9000)))
+    assert json.loads(run(kvmesh, "replay", tmp_path / "trace.jsonl", "--json"))
 
     with ExitStack() as stack:
 
@@ -112,7 +124,7 @@ def test_slim_install_upgrades_and_runs_agent_controller_and_router(source: Path
 
         agent = start("agent", "--memory=16MiB", "--socket=a.sock", f"--disk={tmp_path}:64MiB")
         start("controller", "--join", agent["gossip_address"])
-        start("router", "--join", agent["gossip_address"], "--port=0", "--gateway-port=0")
+        start("router", "--join", agent["gossip_address"], "--port=0")
         wait_until(lambda: versions() == dict.fromkeys(("agent", "controller", "router"), expected), 30, "all join")
         for name in ("map", "top"):
             run(kvmesh, name, "--agent=a.sock", cwd=tmp_path)

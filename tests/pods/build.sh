@@ -27,24 +27,12 @@ END
   mkfs.ext4 -q -d "$root" "$folder/root.img" 16G
 }
 
-# Registries may be unreachable, so Debian stands in for the Containerfile's base image.
 build_base_and_pause() {
-  local base=$folder/base container
-  rm -rf --one-file-system "$base" "$folder"/{graph,run}
+  local container
+  rm -rf --one-file-system "$folder"/{graph,run}
   printf '[storage]\ndriver = "vfs"\ngraphroot = "%s/graph"\nrunroot = "%s/run"\n' "$folder" "$folder" \
     > "$CONTAINERS_STORAGE_CONF"
-  mmdebstrap --quiet --variant=apt --skip=check/qemu \
-    --include=python3,python3-dev,python3-venv,python3-pip,python-is-python3,ca-certificates bookworm "$base"
-
-  # A company's package cache may require this host's CA certificates.
-  cp /etc/ssl/certs/ca-certificates.crt "$base/etc/ssl/certs/"
-  printf '[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n' > "$base/etc/pip.conf"
-
-  container=$(buildah from scratch)
-  buildah add --quiet "$container" "$base" /
-  buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin "$container"
-  buildah commit --quiet --rm "$container" localhost/base
-  rm -rf --one-file-system "$base"
+  tests/deploy/base_image.sh "$folder/base"
 
   container=$(buildah from scratch)
   buildah add --quiet "$container" "$root/bin/busybox" /busybox

@@ -1,4 +1,4 @@
-"""Stands in for vLLM in a pod of the slim image, with the real client. It takes vLLM's arguments.
+"""Stands in for vLLM in a pod of the agent's image, with the real client. It takes vLLM's arguments.
 
 GET /put/SEED, /get/SEED   store or load a prompt; the response is the number of chunks, all with the right bytes
 GET /fill/COUNT            store that many other prompts

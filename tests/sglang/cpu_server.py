@@ -91,6 +91,7 @@ def extend_new_tokens(_backend, query, output, k_cache, v_cache, slots, requests
 
 def main():
     os.environ["SGLANG_USE_CPU_ENGINE"] = "1"
+    os.environ["SGLANG_NCCL_SO_PATH"] = os.devnull  # torch's CUDA build has NCCL, which SGLang uses wherever it loads
     models = Path(importlib.util.find_spec("sglang").origin).parent / "srt" / "models"
     os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join(
         {path.stem for path in models.glob("*.py")} - {"llama", "qwen3"}

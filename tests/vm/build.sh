@@ -1,20 +1,19 @@
 #!/bin/bash
-# Builds the guest of `make test-vm`: Debian 12 with systemd and Linux 6.12, and the slim install with NIXL.
-#   tests/vm/build.sh FOLDER PYTHON NIXL      as root on Debian 12, from the project's root
+# Builds the guest of `make test-vm`: Debian 12 with systemd and Linux 6.12, and a plain install with NIXL.
+#   tests/vm/build.sh FOLDER NIXL      as root on Debian 12, from the project's root
 # FOLDER gets kernel, initrd and root.img. Each boot mounts the working tree's code over the installed package.
 set -euo pipefail
 folder=$(realpath -m "$1")
-python=$2
-nixl=$3
+nixl=$2
 root=$folder/root
-site=opt/kvmesh/lib/python3.11/site-packages
+site=opt/kvmesh/lib/python$(cat .python-version)/site-packages
 source tests/vm/debian.sh
 
 install_kvmesh() {
-  local install=("$python" -m pip --disable-pip-version-check --quiet --quiet install --target "$root/$site")
-  chroot "$root" python3 -m venv --without-pip /opt/kvmesh
-  "${install[@]}" --requirement <(grep -v '^grpc\|^xds' deploy/requirements-slim.txt)
-  "${install[@]}" --upgrade --no-deps . "$nixl"
+  chroot "$root" /usr/local/bin/python -m venv --without-pip /opt/kvmesh
+  "$root/usr/local/bin/python" -m pip --disable-pip-version-check --quiet --quiet install --target "$root/$site" .
+  "$root/usr/local/bin/python" -m pip --disable-pip-version-check --quiet --quiet install --target "$root/$site" \
+    --no-deps "$nixl"
   sed '1c#!/opt/kvmesh/bin/python' "$root/$site/bin/kvmesh" | install /dev/stdin "$root/opt/kvmesh/bin/kvmesh"
 }
 
@@ -34,10 +33,10 @@ ExecStart=bash -c 'cd /share; bash command 2>&1 | cat >> output'
 END
 }
 
-[[ $("$python" --version) = "Python 3.11."* ]] || fail "Python 3.11, which the guest has"
 prepare_build
-install_debian systemd,udev,dbus,passwd,python3,ibverbs-providers,ibverbs-utils,xfsprogs,e2fsprogs,dmsetup
+install_debian systemd,udev,dbus,passwd,ibverbs-providers,ibverbs-utils,xfsprogs,e2fsprogs,dmsetup
 install_kernel
+install_python
 install_kvmesh
 install_unit
 build_initrd /lib/systemd/systemd

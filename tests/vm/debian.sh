@@ -28,6 +28,15 @@ install_debian() {
   : > "$root/etc/resolv.conf"
 }
 
+# Debian 12's own Python is too old. conda-forge's goes into /usr/local, as in the image that agents run in.
+install_python() {
+  hash micromamba || fail micromamba
+  micromamba create --yes --quiet --always-copy --prefix "$root/python" --relocate-prefix /usr/local \
+    --override-channels --channel conda-forge "python=$(cat .python-version)" pip
+  rm -rf --one-file-system "$root/usr/local"
+  mv "$root/python" "$root/usr/local"
+}
+
 install_kernel() {
   (cd "$folder" && apt-get download -qq "$kernel")
   dpkg-deb --fsys-tarfile "$folder/$kernel"_*.deb |

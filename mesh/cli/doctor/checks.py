@@ -36,7 +36,7 @@ from kvmesh.cli.doctor.host import (
     check_placement,
 )
 from kvmesh.cli.doctor.running import check_running, unchecked_cluster
-from kvmesh.cli.doctor.software import PACKAGES, check_compiled, check_package, check_python, is_slim, version_of
+from kvmesh.cli.doctor.software import PACKAGES, check_compiled, check_package, check_python, has_torch, version_of
 from kvmesh.node.host import host_facts
 from kvmesh.node.memory import huge_pages_now
 from kvmesh.node.placement import foresee_warning
@@ -88,7 +88,7 @@ def examine(
         findings.append(check_placement(warning))
 
     findings += [
-        check_dev_shm(shm_bytes, has_engines=not is_slim(version_of)),
+        check_dev_shm(shm_bytes, has_engines=has_torch(version_of)),
         check_memlock(resource.getrlimit(resource.RLIMIT_MEMLOCK)[0], arena_bytes),
         check_descriptors(resource.getrlimit(resource.RLIMIT_NOFILE)[1]),
         check_gpus(facts, version_of("torch")),

@@ -31,16 +31,16 @@ def version_of(package: str) -> str | None:
         return None
 
 
-def is_slim(version_of: VersionOf) -> bool:
-    """Whether this is the install without torch, as in the image. No engine runs in it."""
-    return version_of("torch") is None
+def has_torch(version_of: VersionOf) -> bool:
+    """Whether torch is installed. Without it, as in the image, no engine runs in this environment."""
+    return version_of("torch") is not None
 
 
 def check_python(running: Sequence[int]) -> Finding:
     """Whether Python is new enough."""
     text = ".".join(map(str, running))
-    if tuple(running) < (3, 11):
-        return Finding("python", "problem", f"{text} is too old", "use Python 3.11 or later")
+    if tuple(running) < (3, 12):
+        return Finding("python", "problem", f"{text} is too old", "use Python 3.12 or later")
     return Finding("python", "ok", text)
 
 
@@ -51,8 +51,8 @@ def check_package(name: str, oldest: str, needed: bool, version_of: VersionOf) -
     if installed is None:
         if needed:
             return Finding(name, "problem", "not installed", install)
-        if is_slim(version_of):
-            return Finding(name, "note", "not in the slim install", "only engines need it, in their own environment")
+        if not has_torch(version_of):
+            return Finding(name, "note", "not installed", "only engines need it, in their own environment")
         return Finding(name, "note", "not installed", f"only for engines: {install}")
 
     if _numbers(installed) < _numbers(oldest):

@@ -1,6 +1,9 @@
 """Prefix caching across nodes for Hugging Face transformers, as a wrapper around a model."""
 
-from kvmesh.engines.generation import Generation
-from kvmesh.engines.transformers.model import MeshModel
+from kvmesh.extras import needs
+
+with needs("transformers"):
+    from kvmesh.engines.generation import Generation
+    from kvmesh.engines.transformers.model import MeshModel
 
 __all__ = ["Generation", "MeshModel"]

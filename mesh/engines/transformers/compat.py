@@ -14,11 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 import torch
-
-from kvmesh.engines.extra import needs
-
-with needs("transformers"):
-    import transformers
+import transformers
 
 RELEASE: Final[str] = transformers.__version__
 TESTED: Final = "5.19 to 5.27"

@@ -33,7 +33,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from kvmesh.engines.extra import needs
+from kvmesh.extras import needs
 
 if TYPE_CHECKING:
     from kvmesh.engines.vllm.connector import MeshConnector

@@ -92,9 +92,9 @@ def test_node_that_stops_responding_does_not_pass_for_healthy() -> None:
 
 
 def test_doctor_checks_python_version():
-    assert software.check_python((3, 11, 0)).status == "ok"
-    assert software.check_python((3, 10, 9)) == Finding(
-        "python", "problem", "3.10.9 is too old", "use Python 3.11 or later"
+    assert software.check_python((3, 12, 0)).status == "ok"
+    assert software.check_python((3, 11, 9)) == Finding(
+        "python", "problem", "3.11.9 is too old", "use Python 3.12 or later"
     )  # fmt: skip
 
 
@@ -311,7 +311,7 @@ def test_doctor_checks_have_unique_names_and_find_no_problem_on_this_host(tmp_pa
     assert [finding for finding in findings if finding.status == "problem"] == []
 
 
-def test_slim_install_gets_no_advice_that_is_meant_for_engines():
+def test_install_without_torch_gets_no_advice_that_is_meant_for_engines():
     findings = [software.check_package(name, "1", False, lambda _: None) for name in ("torch", "transformers")]
     findings.append(host.check_dev_shm(64 << 20, has_engines=False))
     assert not any("pip" in finding.advice or "Docker" in finding.advice for finding in findings)

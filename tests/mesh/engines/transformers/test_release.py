@@ -68,6 +68,6 @@ def test_missing_transformers_import_is_reported_as_incompatible(monkeypatch: py
 def test_declared_transformers_versions_match_tested_versions() -> None:
     root = Path(__file__).parents[4]
     oldest, newest = compat.TESTED.split(" to ")
-    assert f"transformers=={oldest}." in (root / "constraints.txt").read_text()
-    assert f"TRANSFORMERS_NEWEST := transformers=={newest}." in (root / "setup.mk").read_text()
+    assert f"transformers=={newest}." in (root / "constraints.txt").read_text()
+    assert f"TRANSFORMERS_OTHER := transformers=={oldest}." in (root / "setup.mk").read_text()
     assert f'"transformers>={oldest},' in (root / "pyproject.toml").read_text()
