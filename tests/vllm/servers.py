@@ -74,9 +74,10 @@ class Server:
 
         def ready() -> bool:
             assert self._process.poll() is None, f"{self.name} has ended:\n{self.log[-8000:]}"
+            response = None
             with ignoring_failure():
-                return bool(self.get("/health", timeout_s=5.0) is not None)
-            return False
+                response = self.get("/health", timeout_s=5.0)
+            return response is not None
 
         wait_until(ready, START_TIMEOUT_S, f"{self.name} answers", every_s=0.2)
 
