@@ -75,7 +75,7 @@ FILES = "'--space=space.json', '--tokens=tokens.json', f'--agent={sys.argv[1]}'"
         ("mesh.start_pinning()", "torch"),
         (f"kvmesh.cli.main(['put', 'tokens.json', {FILES}])", "torch"),
         (f"kvmesh.cli.main(['get', '--out=out', {FILES}])", "torch"),
-        ("kvmesh.cli.main(['bench', 'wire', '--peer=b', f'--agent={sys.argv[1]}'])", "torch"),
+        ("kvmesh.cli.main(['bench', 'wire', '--peer=b', '--size=4MiB', f'--agent={sys.argv[1]}'])", "torch"),
         ("kvmesh.cli.main(['bench', 'crossover', '--measure'])", "torch"),
         ("kvmesh.cli.main(['check', 'model', 'tokens.json'])", "transformers"),
         ("import kvmesh.engines.transformers", "transformers"),

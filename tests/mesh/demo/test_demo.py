@@ -38,12 +38,13 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def nothing_left(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
     """The demo's folder and children must be gone after the test."""
+    earlier = set(psutil.Process().children(recursive=True))  # multiprocessing's resource tracker
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # short enough for Unix socket paths
         monkeypatch.setenv("TMPDIR", folder)
         monkeypatch.setattr(tempfile, "tempdir", folder)
         yield
         assert not list(Path(folder).glob("kvmesh-demo-*"))
-    assert not psutil.Process().children(recursive=True)
+    assert set(psutil.Process().children(recursive=True)) <= earlier
 
 
 @pytest.mark.usefixtures("nothing_left")
