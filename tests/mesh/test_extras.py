@@ -75,7 +75,7 @@ FILES = "'--space=space.json', '--tokens=tokens.json', f'--agent={sys.argv[1]}'"
         ("mesh.start_pinning()", "torch"),
         (f"kvmesh.cli.main(['put', 'tokens.json', {FILES}])", "torch"),
         (f"kvmesh.cli.main(['get', '--out=out', {FILES}])", "torch"),
-        ("kvmesh.cli.main(['bench', 'wire', '--peer=b', '--size=4MiB', f'--agent={sys.argv[1]}'])", "torch"),
+        ("kvmesh.cli.main(['bench', 'wire', '--peer=b', '--size=32MiB', f'--agent={sys.argv[1]}'])", "torch"),
         ("kvmesh.cli.main(['bench', 'crossover', '--measure'])", "torch"),
         ("kvmesh.cli.main(['check', 'model', 'tokens.json'])", "transformers"),
         ("import kvmesh.engines.transformers", "transformers"),
@@ -88,7 +88,7 @@ def test_a_call_that_needs_torch_names_the_extra(agents, tmp_path, call, extra):
     (tmp_path / "space.json").write_text(json.dumps(fields))
     (tmp_path / "tokens.json").write_text(json.dumps(tokens))
 
-    agent = agents.start("a")
+    agent = agents.start("a", memory=64 << 20)
     agents.start("b", join=("a",))
     agents.wait_alive(agent, "b")
     socket = agent.settings.socket
