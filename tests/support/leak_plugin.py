@@ -6,6 +6,7 @@ reported, since its cleanup was cut short, but its leftover processes are still 
 
 from __future__ import annotations
 
+import atexit
 import gc
 from collections.abc import Generator
 from typing import Any
@@ -34,11 +35,8 @@ def pytest_collection_finish() -> None:
 
     gc.collect()
     gc.freeze()
-
-
-def pytest_unconfigure() -> None:
-    """Let Python free those objects when it exits. Otherwise triton, which torch imports, lists its own as leaks."""
-    gc.unfreeze()
+    # Otherwise triton, which torch imports, lists its objects as leaks. Not in a hook: nested runs share this process.
+    atexit.register(gc.unfreeze)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -228,7 +228,7 @@ def test_opening_and_closing_leaks_nothing() -> None:
 
     def transports() -> list[ZmqTransport]:
         gc.collect()
-        return [thing for thing in gc.get_objects() if isinstance(thing, ZmqTransport)]
+        return [thing for thing in gc.get_objects() if type(thing) is ZmqTransport]
 
     before = transports()  # left over from other tests
 

@@ -307,7 +307,7 @@ def test_finished_fetch_is_freed_without_gc(agents: LocalAgents) -> None:
         left = [
             type(instance).__name__
             for instance in gc.get_objects()
-            if isinstance(instance, (Flight, FetchDriver, HolderRead, ReadPlan, Want))
+            if issubclass(type(instance), (Flight, FetchDriver, HolderRead, ReadPlan, Want))
         ]
     finally:
         gc.enable()
