@@ -14,6 +14,7 @@ install_kvmesh() {
   "$root/usr/local/bin/python" -m pip --disable-pip-version-check --quiet --quiet install --target "$root/$site" .
   "$root/usr/local/bin/python" -m pip --disable-pip-version-check --quiet --quiet install --target "$root/$site" \
     --no-deps "$nixl"
+  rm -rf kvmesh.egg-info # in this folder, its version would hide that of the installed package
   sed '1c#!/opt/kvmesh/bin/python' "$root/$site/bin/kvmesh" | install /dev/stdin "$root/opt/kvmesh/bin/kvmesh"
 }
 
