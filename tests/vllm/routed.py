@@ -45,7 +45,7 @@ class Turn(NamedTuple):
 def found_share(turns, chunk_tokens=CHUNK_TOKENS):
     """The fraction of the engine's cache hits, in chunks, that the router predicted, over all follow-up turns."""
     later = [(turn.found_chunks, turn.cached_tokens // chunk_tokens) for turn in turns if turn.is_later]
-    assert {turn.status for turn in turns} == {200}
+    assert {turn.status for turn in turns} == {200}, [turn.status for turn in turns]
     assert len(later) >= 3
     print(f"\nfound and cached chunks: {later}")
     return sum(map(min, later)) / sum(cached for _, cached in later)
