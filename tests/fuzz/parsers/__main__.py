@@ -62,7 +62,7 @@ def run_guided(harness: str, seed: int, seconds: float) -> None:
 
     crashes = f"{tempfile.gettempdir()}/fuzz-{harness}-"  # where libFuzzer saves an input that kills the process
     options = [f"-seed={seed}", f"-max_len={INPUT_BYTES_MAX}", "-len_control=0", f"-artifact_prefix={crashes}"]
-    options.append("-rss_limit_mb=0")  # the runner bounds each input's memory; see MEMORY_SAMPLE for the process's
+    options.append("-rss_limit_mb=0")  # the runner bounds each input's memory
     atheris.Setup([sys.argv[0], *options], check_until_the_end)
     atheris.Fuzz()
 
