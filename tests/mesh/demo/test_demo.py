@@ -121,7 +121,7 @@ def _explore(live: dict) -> None:
 
     assert list(live["commands"]) == ["map", "top", "explain", "chat", "drain"]
     assert "prefix" in paste("map")
-    assert "from kvmesh" in paste("top")
+    assert "from kvmesh" in " ".join(paste("top").split())  # where its lines wrap depends on the figures
     assert "a get at B would return 14 of 14 chunks" in paste("explain")
     assert re.search(r'200 OK.*x-kvmesh-node: [AB].*"cached_tokens": [1-9]', paste("chat"), re.DOTALL)
 
