@@ -26,6 +26,8 @@ endif
 
 # The package as links to its source folders, for mypy, import-linter and the engines' own environments.
 LINKS := $(CURDIR)/build/links
+# vLLM finds kvmesh's plugin by this metadata. Under the package's own name it would hide the installed version.
+LINKS_METADATA := build/links/kvmesh_links-0.dist-info
 SOURCE_TESTS := $(addprefix tests/mesh/engines/,test_engine_names.py test_format_variables.py vllm/test_request_inputs.py)
 VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py test_families.py \
@@ -85,6 +87,10 @@ links: ## build/links, for type checkers and editors
 	@find build/links/kvmesh -xtype l -delete
 	@for path in $(filter-out %/__pycache__,$(wildcard mesh/*)) transport discovery; do \
 		link=build/links/kvmesh/$${path##*/}; test -L $$link || ln -s ../../../$$path $$link || test -L $$link; done
+	@mkdir -p $(LINKS_METADATA)
+	@printf 'Metadata-Version: 2.1\nName: kvmesh-links\nVersion: 0\n' > $(LINKS_METADATA)/METADATA
+	@sed -n '/^\[project.entry-points/,/^$$/ {s/project.entry-points.//; s/"//g; p}' pyproject.toml \
+		> $(LINKS_METADATA)/entry_points.txt
 
 manifests: $(MADE)/helm ## render the manifests in deploy/ from the chart
 	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" deploy/render.sh

@@ -11,6 +11,8 @@ vLLM makes one connector in its scheduler and one in each worker. Each subpackag
     scheduler/          the scheduler side: looks prompts up, and plans loads and saves
     worker/             the worker side: copies chunks between the agent and vLLM's blocks
     encoder/            `MeshEncoderConnector`, for the encoder outputs of images, audio and video
+    plugin.py           the entry point that vLLM calls in each process, before it builds its configuration
+    client_inputs.py    keeps vLLM from accepting more from clients than without a connector
 
     messages.py         what the two sides exchange
     metadata.py         wraps these messages in vLLM's types
@@ -29,7 +31,6 @@ are tested without it.
 docs/vllm.md describes usage, and docs/vllm-models.md the supported features.
 """
 
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -47,12 +48,6 @@ _MODULES = {
 }
 
 
-if "vllm" in sys.modules:  # patch here: vLLM's media-hashing process imports this package before any request arrives
-    from kvmesh.engines.vllm.encoder.media import name_models_by_content
-
-    name_models_by_content()
-
-
 def __getattr__(name: str) -> Any:
     # Import lazily, so that the other modules can be tested without vLLM.
     if name not in _MODULES:
@@ -60,6 +55,9 @@ def __getattr__(name: str) -> Any:
     with needs("vllm"):
         import vllm
 
+    from kvmesh.engines.vllm.encoder.media import name_models_by_content
+
+    name_models_by_content()  # vLLM's media-hashing process asks for a connector before any request arrives
     try:
         connector = getattr(import_module(_MODULES[name]), name)
         missing = sorted(connector.__abstractmethods__)
