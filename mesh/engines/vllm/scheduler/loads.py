@@ -6,7 +6,7 @@ These rules keep the model's output correct:
 - A load begins where vLLM's own prefix cache ends, so it never writes to blocks that other requests use.
 - A partial load is not repeated: the request is computed from where the load ended. With sliding-window or recurrent
   layers, vLLM can continue only at the planned position, so it discards the whole load. Then the chunks that did arrive
-  are offered once more.
+  are offered once more, except to vLLM 0.36, which takes no second load.
 
 Runs in the scheduler's thread, and waits only for lookups: see `lookup_wait`.
 """

@@ -41,8 +41,8 @@ class PrefixLookup:
     media: Media
     spaces: FindSpaces
     rate: PrefillRate
-    wants_load: bool
-    """If this is false, only the keys are needed."""
+    hit_tokens_max: int | None
+    """The longest hit that vLLM accepts; None for any. With 0, only the keys are needed."""
     asked_at: float
     prefetches: bool = False
     """Whether the agent should also prefetch the loadable chunks."""
@@ -82,6 +82,17 @@ class PrefixLookup:
     """The miss reason for the chunks after the hit. Empty if the agent already knows it, from its own lookup of the
     first shard and kind of layers."""
 
+    @property
+    def wants_load(self) -> bool:
+        """Whether the agent is asked for a hit."""
+        return self.hit_tokens_max != 0
+
+    def usable(self, keys: Sequence[bytes], chunk_tokens: int, first_token: int = 0) -> Sequence[bytes]:
+        """Those `keys` that a hit may include. Their chunks begin at `first_token` of the prompt."""
+        if self.hit_tokens_max is None:
+            return keys
+        return keys[: (self.hit_tokens_max - first_token) // chunk_tokens]
+
     def fresh_s(self, least_s: float) -> float:
         """How many seconds the result stays fresh, at least `least_s`. Call this only when the lookup is done."""
         return max(least_s, FRESH_S_PER_KEY * sum(map(len, [*self.chains.values()])))
@@ -98,7 +109,7 @@ class PrefixLookup:
             media=self.media,
             spaces=self.spaces,
             rate=self.rate,
-            wants_load=self.wants_load,
+            hit_tokens_max=self.hit_tokens_max,
             asked_at=now,
             prefetches=prefetches,
             tail_tokens=self.tail_tokens,

@@ -30,7 +30,7 @@ from kvmesh.engines.vllm.scheduler.health import EngineHealth
 from kvmesh.engines.vllm.scheduler.keeping import Keeping, send_keeping
 from kvmesh.engines.vllm.scheduler.lookups import LookupClient
 from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
-from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, is_warm_up, reads_no_cache
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, is_warm_up
 from kvmesh.engines.vllm.scheduler.saves import savers_of
 from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.keys.namespace import Namespace
@@ -83,7 +83,7 @@ class ScheduledRequest(NamedTuple):
     is_warm_up: bool
     is_handover: bool
     label: str = ""
-    reads_cache: bool = True
+    hit_tokens_max: int | None = None
 
 
 class TaggedRequest(NamedTuple):
@@ -122,7 +122,6 @@ def scheduled_report(tracker: RequestTracker, checkpoints: Checkpoints, *, hando
     if lookup is not None:
         reason = reason or lookup.reason
 
-    reads_cache = not reads_no_cache(request)
     return ScheduledRequest(
         lookup=lookup,
         live_checkpoints=checkpoints.live(tracker),
@@ -132,9 +131,9 @@ def scheduled_report(tracker: RequestTracker, checkpoints: Checkpoints, *, hando
         load_s=tracker.load_s,
         reason=reason,
         is_warm_up=is_warm_up(request),
-        is_handover=handovers and reads_cache and handover_of(request) is not None,
+        is_handover=handovers and tracker.hit_tokens_max is None and handover_of(request) is not None,
         label=tracker.label,
-        reads_cache=reads_cache,
+        hit_tokens_max=tracker.hit_tokens_max,
     )
 
 
@@ -336,6 +335,7 @@ class Reporter:
             stages=max(cache.stage[1] for cache in self._caches),
             reshards=all(cache.sliceable or cache.shards_max == 1 for cache in self._caches),
             hosts=hosts,
+            returns_experts=self._settings.returns_experts,
         )
 
     def _since_step_s(self) -> float:
@@ -345,7 +345,7 @@ class Reporter:
 
     def _send_request(self, mesh: Mesh, report: ScheduledRequest) -> None:
         fields = report._asdict()
-        del fields["lookup"], fields["live_checkpoints"], fields["reads_cache"]
+        del fields["lookup"], fields["live_checkpoints"], fields["hit_tokens_max"]
         lookup = report.lookup
         slices = [] if lookup is None else self._lookups.all_slices(lookup)
         space = part = None
@@ -356,8 +356,9 @@ class Reporter:
 
         self._ask_peers(mesh, space)
         chains = [self._checkpoints.chain(cache, source.keys, report.live_checkpoints) for cache, source in slices]
-        if not report.reads_cache:  # the agent finds misses in the first chain, and labels all
-            chains.insert(0, RequestChain(()))
+        if report.hit_tokens_max is not None:  # the agent finds misses in the first chain, and labels all
+            keys = chains[0].keys if chains else ()
+            chains.insert(0, RequestChain(keys[: report.hit_tokens_max // self._settings.chunk_tokens]))
 
         mesh.report_request(
             space,

@@ -24,7 +24,7 @@ from kvmesh.engines.vllm.scheduler.lookups import QUEUE_HEAD_REQUESTS, LookupCli
 from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces, PrefixLookup
 from kvmesh.engines.vllm.scheduler.refresher import LookupRefresher
 from kvmesh.engines.vllm.scheduler.reports import Reporter, tagged_report
-from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, reads_no_cache
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, hit_tokens_max
 from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.protocol.reasons import Reason
 
@@ -85,6 +85,7 @@ class RequestLookups:
 
     def add(self, tracker: RequestTracker) -> None:
         """Queue a new request, and start its lookup unless `on_arrival` has."""
+        tracker.hit_tokens_max = self._hit_tokens_max(tracker.request)
         if self._settings.loads:
             self.waiting[tracker.request.request_id] = tracker
             self._rate.waiting_requests = len(self.waiting)
@@ -96,9 +97,10 @@ class RequestLookups:
             self.start(tracker)
 
     def start(self, tracker: RequestTracker, chunks: int | None = None) -> None:
-        """Start a lookup of a request's tokens, or only of its first `chunks` chunks."""
+        """Start a lookup of a request's tokens, for a hit of at most `chunks` chunks."""
         request = tracker.request
-        handover = handover_of(request) if self._settings.handovers and tracker.lookup is None else None
+        may_take_handover = self._settings.handovers and tracker.lookup is None and tracker.hit_tokens_max is None
+        handover = handover_of(request) if may_take_handover else None
         has_tail = self._settings.tails or tracker.hands_over or handover is not None
 
         lookup = self._new_lookup(request, tracker.media, tracker.spaces, has_tail=has_tail, chunks=chunks)
@@ -112,20 +114,24 @@ class RequestLookups:
         self, request: Any, media: Media, spaces: FindSpaces, *, has_tail: bool, chunks: int | None = None
     ) -> PrefixLookup:
         # The last token is not loaded, but a draft model may read it ahead.
-        lookahead_tokens = self._settings.lookahead_tokens
-        end = request.num_tokens if lookahead_tokens else request.num_tokens - 1
+        end = request.num_tokens if self._settings.lookahead_tokens else request.num_tokens - 1
+
+        limit = self._hit_tokens_max(request) if self._settings.loads else 0
         if chunks is not None:
-            end = min(end, chunks * self._settings.chunk_tokens + lookahead_tokens)
+            limit = min(chunks * self._settings.chunk_tokens, end if limit is None else limit)
 
         return PrefixLookup(
             request.all_token_ids[:end],
             media,
             spaces,
             self._rate,
-            wants_load=self._settings.loads and not reads_no_cache(request),
+            hit_tokens_max=limit,
             asked_at=self._clock(),
             tail_tokens=self._tail_tokens if has_tail else 0,
         )
+
+    def _hit_tokens_max(self, request: Any) -> int | None:
+        return hit_tokens_max(request, returns_experts=self._settings.returns_experts)
 
     def _attach(self, tracker: RequestTracker, lookup: PrefixLookup) -> None:
         """Make `lookup` the current one of a request. It may be running, or done."""

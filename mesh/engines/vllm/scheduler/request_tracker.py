@@ -42,9 +42,25 @@ def is_warm_up(request: Any) -> bool:
 
 
 def reads_no_cache(request: Any) -> bool:
-    """Whether vLLM discards a connector's hit, as for prompt log probabilities and token-level pooling."""
+    """Whether vLLM discards a connector's hit: for prompt log probabilities and token-level pooling, and from vLLM 0.36
+    on also after a failed load."""
     names = ("skip_reading_prefix_cache", "skip_reading_external_kv")  # renamed in vLLM 0.34
     return any(getattr(request, name, False) for name in names)
+
+
+def hit_tokens_max(request: Any, *, returns_experts: bool) -> int | None:
+    """The longest hit that vLLM accepts from a connector now; None for any.
+
+    `returns_experts`: the engine returns routed experts. It then computes the prompt tokens whose experts the client
+    wants, and discards a hit that includes any of them (``cap_external_hit``).
+    """
+    if reads_no_cache(request):
+        return 0
+    if not returns_experts or request.num_tokens > request.num_prompt_tokens:  # the client has the prompt's experts
+        return None
+
+    start: int = request.sampling_params.routed_experts_prompt_start
+    return start if start < request.num_tokens - 1 else None
 
 
 @dataclass(eq=False)
@@ -67,6 +83,8 @@ class RequestTracker:
     preemptions_at_lookup: int = 0
     """How often the request had been preempted at the last lookup."""
     # Loading:
+    hit_tokens_max: int | None = None
+    """`hit_tokens_max` at the request's arrival. Later tokens are no misses; those after a failed load are."""
     bypass: bool = False
     """If true, no further loads are attempted for this request."""
     retried: bool = False

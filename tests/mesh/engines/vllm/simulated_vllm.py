@@ -99,6 +99,8 @@ class SimulatedVllm:
     `planner` is the connector's scheduler side."""
 
     chunk_tokens = CHUNK
+    loads_after_failure = False
+    """Whether a request may load again after a failed load, as before vLLM 0.36 (``Request.has_failed_kv_load``)."""
     _pause_after_idle_step_s = 0.0005
 
     def __init__(
@@ -120,6 +122,7 @@ class SimulatedVllm:
         head_dim: int = HEAD_DIM,
         deadline_s: float | None = None,
         checkpoint_tokens: int | None = CHUNK,
+        returns_experts: bool = False,
     ) -> None:
         """`mesh`: a `kvmesh.Mesh` or a `FakeMesh`. `replicas`: how many workers hold the same heads. `shares`: whether
         vLLM's prefix cache is on. `budget`: tokens per step. `ahead`: a draft model's lookahead, in tokens."""
@@ -148,6 +151,7 @@ class SimulatedVllm:
             tail_tokens=BLOCK * tails,
             deadline_s=deadline_s,
             checkpoint_tokens=checkpoint_tokens,
+            returns_experts=returns_experts,
         )
         self.planner = self._make_planner(settings)
 
@@ -436,6 +440,9 @@ class SimulatedVllm:
             if invalid and request.state == "loading" and invalid & set(request.blocks):
                 first = next(index for index, block in enumerate(request.blocks) if block in invalid)
                 request.num_computed_tokens = min(request.num_computed_tokens, first * self.pool.block_tokens)
+                request.skip_reading_external_kv = not self.loads_after_failure
+        for request_id in failed:
+            self.requests[request_id].skip_reading_external_kv = not self.loads_after_failure
 
         for request, _, _, tokens in done:
             request.num_in_flight_tokens -= tokens

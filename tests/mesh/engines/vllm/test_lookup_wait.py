@@ -12,7 +12,7 @@ def test_timeout_of_a_short_prompt_does_not_end_the_lookup_of_a_long_one():
     rate.assume(3000.0)
 
     def lookup(tokens):
-        return PrefixLookup(range(tokens), (), dict, rate, wants_load=True, asked_at=now)
+        return PrefixLookup(range(tokens), (), dict, rate, hit_tokens_max=None, asked_at=now)
 
     short, long = lookup(600), lookup(100_000)
     now = 0.8

@@ -88,7 +88,7 @@ class Hosts:
         spaces = {which: space_of(cache, "m", "r", "", 256) for which, cache in caches.items()}
         rate = PrefillRate(tokens_per_s)
         rate.waiting_requests = waiting
-        lookup = PrefixLookup(TOKENS, (), lambda: spaces, rate, True, 0.0)
+        lookup = PrefixLookup(TOKENS, (), lambda: spaces, rate, None, 0.0)
         client.submit(lookup)
         assert lookup.done.wait(10)
         client.close()

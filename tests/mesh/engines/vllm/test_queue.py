@@ -15,7 +15,7 @@ from kvmesh.web.metrics import exposition_text
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
 from tests.mesh.engines.vllm.pair import pair, patient, sources
-from tests.mesh.engines.vllm.pool import HYBRID, MODELS, ONE_WINDOW
+from tests.mesh.engines.vllm.pool import HYBRID, MODELS, ONE_WINDOW, PLAIN
 from tests.mesh.engines.vllm.simulated_vllm import CHUNK
 from tests.support.waiting import wait_until
 
@@ -147,15 +147,18 @@ def test_a_preempted_request_is_counted_once(start, fake_mesh):
     assert [report["prompt_tokens"] for report in fake_mesh.requests] == [40, 40]
 
 
+@pytest.mark.parametrize("loads_after_failure", [False, True], ids=["vLLM 0.36", "older"])
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
-def test_partial_load_reports_only_loaded_tokens(start, fake_mesh, kinds):
+def test_partial_load_reports_only_loaded_tokens(start, fake_mesh, kinds, loads_after_failure):
     a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
+    b.loads_after_failure = loads_after_failure
     a.answer(text(50))
     fake_mesh.faults = ["short"]
     b.answer(text(50))
     wait_until(lambda: len(fake_mesh.requests) == 2, 10, "both are reported")
     report = max(fake_mesh.requests, key=lambda report: report["loaded_tokens"])
-    assert report["loaded_tokens"] == (0 if kinds is ONE_WINDOW else 24)
+    keeps_prefix = kinds is PLAIN or (loads_after_failure and kinds is not ONE_WINDOW)
+    assert report["loaded_tokens"] == (24 if keeps_prefix else 0)
 
 
 def test_chunks_stored_after_the_last_lookup_have_miss_reason_late(pair, monkeypatch):

@@ -362,7 +362,7 @@ def test_chunks_from_before_a_cache_reset_are_not_used(start: Start, fake_mesh: 
     a = start(shares=False)
     a.answer(text(60))
     request = a.ask(text(60))
-    a.planner.reset_cache()
+    a.planner.weights_changed()
     a.run()
     assert request.loaded_tokens == 0
 
@@ -402,8 +402,9 @@ def test_locally_cached_tokens_are_counted_separately(start: Start, kinds: tuple
 
 @pytest.mark.parametrize("kinds", [WINDOWS, HYBRID])
 def test_received_prefix_of_failed_load_is_reused(start: Start, fake_mesh: FakeMesh, kinds: tuple[Kind, ...]) -> None:
-    """With several KV cache groups, vLLM discards a partial load entirely."""
+    """With several KV cache groups, vLLM discards a partial load entirely. Before 0.36 it accepts a second one."""
     a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
+    b.loads_after_failure = True
     right = a.answer(text(50)).all_token_ids
     fake_mesh.faults = ["short"]
     request = b.answer(text(50))
@@ -422,7 +423,7 @@ def test_request_whose_load_fails_after_a_reset_is_not_saved(start: Start, fake_
     request = b.ask(text(50), answer_tokens=30)
     while request.state == "waiting":
         b.step()
-    b.planner.reset_cache()
+    b.planner.weights_changed()
     b.run()
     assert b.planner.take_counts()["short_loads"] == 1
     assert len(fake_mesh.puts) == stored

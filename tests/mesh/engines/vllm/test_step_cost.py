@@ -86,7 +86,7 @@ def test_scheduler_waits_longer_for_a_new_lookup_if_few_requests_run(monkeypatch
 
     waiter = lookup_wait.LookupWait(lambda: now[0])
     now[0] += step_s
-    lookup = PrefixLookup([], (), dict, PrefillRate(), True, now[0] - age_s)
+    lookup = PrefixLookup([], (), dict, PrefillRate(), None, now[0] - age_s)
     monkeypatch.setattr(lookup.done, "wait", wait)
     for _ in range(3):
         waiter.wait_for(lookup, running)
