@@ -18,7 +18,8 @@ vLLM makes one connector in its scheduler and one in each worker. Each subpackag
     metadata.py         wraps these messages in vLLM's types
     stats.py            counters for vLLM's log and ``/metrics``
     guard.py            keeps internal errors in hooks from reaching vLLM
-    internals.py        everything that patches vLLM, or reads its private state
+    internals.py        the connectors' uses of vLLM's private state
+    patching.py         wraps one of vLLM's functions by its name
 
     identity.py         what a cache's bytes depend on, and the connector's settings
     kinds.py            the kinds of layers, and which tokens a prefix hit needs of each
@@ -34,6 +35,7 @@ docs/vllm.md describes usage, and docs/vllm-models.md the supported features.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from kvmesh.engines.vllm.client_inputs import restrict_requests
 from kvmesh.extras import needs
 
 if TYPE_CHECKING:
@@ -55,9 +57,7 @@ def __getattr__(name: str) -> Any:
     with needs("vllm"):
         import vllm
 
-    from kvmesh.engines.vllm.encoder.media import name_models_by_content
-
-    name_models_by_content()  # vLLM's media-hashing process asks for a connector before any request arrives
+    restrict_requests()  # for processes that have not built the configuration, or run without the plugin
     try:
         connector = getattr(import_module(_MODULES[name]), name)
         missing = sorted(connector.__abstractmethods__)

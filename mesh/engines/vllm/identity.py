@@ -16,6 +16,7 @@ import json
 import math
 import platform
 import re
+import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
@@ -29,6 +30,7 @@ from kvmesh.engines.foreign_code import class_code, code_fingerprint, model_code
 from kvmesh.engines.gpu_type import compute_capability
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import kinds
+from kvmesh.engines.vllm.encoder.media import NAMED_BY_CLIENT
 from kvmesh.engines.vllm.kinds import LayerKind
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
 from kvmesh.engines.vllm.model_files import loaded_weights, model_folder
@@ -39,8 +41,11 @@ from kvmesh.protocol.handover import ROLES
 from kvmesh.settings import parse_url
 from kvmesh.transport.errors import UnsupportedModelError
 
+_THIS_ENGINE = secrets.token_hex(16)
 _NO_DRAFT_LAYERS = ("ngram", "ngram_gpu", "suffix")
 """The speculative decoding methods that have no layers, and so no KV cache."""
+_NO_EXPERTS_AFTER_LOADS = ("0.32.", "0.33.", "0.34.")
+"""With routed experts, the first of these releases raises in its worker after a load, and the others discard hits."""
 _FP8_PER_TENSOR = 1
 """vLLM's `KVQuantMode` of an fp8 cache whose scales belong to the model, and are not in the blocks."""
 _PLAIN_FP8_BACKENDS = frozenset(
@@ -80,7 +85,7 @@ class CacheShape(Protocol):
 def unsupported_reason(config: Any, cache_config: Any, vllm_version: str) -> str | None:
     """Why this engine cannot share its cache, and what to do about it; None if it can."""
     try:
-        return _unsupported_reason(config, cache_config)
+        return _unsupported_reason(config, cache_config, vllm_version)
     except AttributeError as error:
         return unknown_release(vllm_version, error)
 
@@ -91,16 +96,27 @@ def unknown_release(vllm_version: str, error: Exception) -> str:
     return f"kvmesh does not support vLLM {vllm_version} ({cause}): upgrade kvmesh, or use an older vLLM"
 
 
-def _unsupported_reason(config: Any, cache_config: Any) -> str | None:
+def _unsupported_reason(config: Any, cache_config: Any, vllm_version: str) -> str | None:
     if not config.model_config.is_prefix_caching_supported:  # first, because vLLM then turns prefix caching off
         return NOTHING_TO_SHARE
     if not config.cache_config.enable_prefix_caching:
         return "vLLM's prefix caching is off: start vLLM without --no-enable-prefix-caching"
+    if returns_routed_experts(config):
+        if vllm_version.startswith(_NO_EXPERTS_AFTER_LOADS):
+            return "this vLLM cannot return routed experts after a load: use vLLM 0.35 or newer"
+        if getattr(config.aux_output_config, "object_key_prefix", None):
+            return "loaded tokens would lack their objects of routed experts: start vLLM without object_key_prefix"
 
     size = getattr(config.parallel_config, "prefill_context_parallel_size", 1)
     if size > 1:
         return f"prefill_context_parallel_size is {size}, and only decode context parallelism is supported: set it to 1"
     return kinds.unsupported_reason(cache_config)
+
+
+def returns_routed_experts(config: Any) -> bool:
+    """Whether responses list the experts of their tokens. vLLM knows those only for tokens that it has computed."""
+    outputs = getattr(config, "aux_output_config", None)
+    return outputs is not None and bool(outputs.enabled)
 
 
 def lookahead_tokens(config: Any) -> int:
@@ -429,7 +445,10 @@ def media_marks(features: Any) -> list[tuple[int, int, bytes]]:
     marks = []
     for feature in features or ():
         first = feature.mm_position.offset
-        marks.append((first, first + feature.mm_position.length, str(feature.identifier).encode()))
+        name = str(feature.identifier)
+        if NAMED_BY_CLIENT in name:  # the clients of another engine may give this name to other content
+            name += _THIS_ENGINE
+        marks.append((first, first + feature.mm_position.length, name.encode()))
     return marks
 
 

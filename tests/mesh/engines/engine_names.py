@@ -22,7 +22,10 @@ READ = {
     "vllm": [
         Read("VllmConfig", "num_prefill_lookahead_tokens kv_events_config speculative_config lora_config"),
         Read("VllmConfig", "attention_config model_config cache_config shutdown_timeout"),
-        Read("VllmConfig", "_resolve_mm_embedding_inputs"),
+        Read("VllmConfig", "aux_output_config"),
+        Read("AuxOutputConfig", "object_key_prefix", since=(0, 36)),
+        Read("MultiModalConfig", "allow_missing_mm_embeddings"),
+        Read("MultiModalFeatureSpec", "skip_mm_cache", since=(0, 35)),
         Read("VllmConfig", "num_hash_lookahead_tokens", since=(0, 33)),
         Read("ModelConfig", "quantization quantization_config model_class_overrides hf_text_config served_model_name"),
         Read("ModelConfig", "multimodal_config revision model_weights"),

@@ -23,7 +23,7 @@ from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.notices import split_remedy
 from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.settings import COMMON, check_settings
-from kvmesh.engines.vllm import identity, internals
+from kvmesh.engines.vllm import client_inputs, identity, internals
 from kvmesh.engines.vllm.encoder.outputs import (
     LOOKUP_REPEATS_MAX,
     OUTPUT_DEADLINE_S,
@@ -95,6 +95,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     def __init__(self, vllm_config: Any, role: Any) -> None:
         """Called by vLLM. Raises `ValueError` for a wrong setting."""
         super().__init__(vllm_config, role)
+        client_inputs.check_plugin(vllm_config)
         self._config = vllm_config
         extra = vllm_config.ec_transfer_config.ec_connector_extra_config
         settings = check_settings(extra, COMMON | {"fixed_weights": bool}, _EXTRA_CONFIG)

@@ -16,7 +16,7 @@ from kvmesh.engines.vllm import internals
 
 POSITION_DELTA: Final = "mrope_position_delta"
 """A key in ``kv_transfer_params``. From vLLM 0.35 on it shifts all positions of an M-RoPE model's request without
-media."""
+media, if the engine also has another connector (`client_inputs`)."""
 READ_ONLY: Final = "diffusion_read_only"
 """A key in ``extra_args``. A diffusion model ends such a request without the causal pass over its output."""
 

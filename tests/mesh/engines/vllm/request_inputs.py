@@ -5,7 +5,7 @@ the chunk keys or to `kvmesh.engines.vllm.scheduler.sharing_rules`, and record t
 """
 
 TRANSFER_PARAMS_THAT_CHANGE = {
-    "mrope_position_delta": "bypassed and salted (`sharing_rules`)",
+    "mrope_position_delta": "ignored (`client_inputs`); beside other connectors, bypassed and salted (`sharing_rules`)",
     "prompt_token_ids": "they become the prompt, which the keys cover",
     "prompt_features": "they become the media, which the keys cover",
 }

@@ -16,8 +16,7 @@ if True:  # these imports need vLLM, so they follow the skip
     from tests.mesh.engines.vllm.real_scheduler import CONFIG  # this import also selects vLLM's CPU platform
 
     # isort: split
-    from kvmesh.engines.vllm import identity
-    from kvmesh.engines.vllm.encoder import media
+    from kvmesh.engines.vllm import client_inputs, identity
 
 
 def test_image_hash_does_not_depend_on_the_model_path(tmp_path: Path) -> None:
@@ -34,7 +33,7 @@ def test_image_hash_does_not_depend_on_the_model_path(tmp_path: Path) -> None:
         [found] = ProcessorInputs([1], items).get_mm_hashes(str(path), "sha256")["image"]
         return found
 
-    media.name_models_by_content()  # this process may have imported the connector before vLLM
+    client_inputs.restrict_requests()
     assert name("here", b"1") == name("there", b"1")
     assert len({name("here", b"1"), name("other", b"2"), name("here", b"1", 9)}) == 3
 
