@@ -7,14 +7,15 @@
 | sleep, wake, pause, resume, reset, update weights | all engines with ``--control-all``; else it is refused |
 | ``/metrics``, ``/is_sleeping``, ``/is_paused`` | none: the refusal says where to ask |
 
-If there is only one engine, it gets every control request. Runs on the event loop.
+If there is only one engine, it gets every control request. A call goes to no engine unless all of its targets accept
+the client's API key. Runs on the event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import aiohttp
@@ -23,11 +24,12 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from kvmesh.prompts.upload import upload_of
-from kvmesh.router.api_keys import key_in
+from kvmesh.router.admission import NEEDS_KEY, Admission
+from kvmesh.router.api_keys import Client, key_in
 from kvmesh.router.engine import Engine
 from kvmesh.router.headers import passed, to_engine
 from kvmesh.router.pool import EnginePool
-from kvmesh.router.refusal import error_text, refusal
+from kvmesh.router.refusal import error_text, hide_details, refusal
 
 NODE_HEADER: Final = "x-kvmesh-node"
 LOADS_ADAPTER: Final = ("/v1/load_lora_adapter", "/load_lora_adapter", "/load_lora_adapter_from_tensors")
@@ -76,28 +78,48 @@ def control_path(target: str) -> str:
     return URL.build(path=target.partition("?")[0], encoded=True).path.rstrip("/")
 
 
+def is_control(method: str, target: str) -> bool:
+    """Whether a request is a control call. Any engine can respond to a browser's ``OPTIONS``."""
+    return method != hdrs.METH_OPTIONS and control_path(target) in CONTROL_PATHS
+
+
 class Control:
     """Forwards control calls to their target engines. `session` must not reuse connections."""
 
-    def __init__(self, engines: EnginePool, session: aiohttp.ClientSession, *, reaches_all: bool) -> None:
+    def __init__(
+        self, engines: EnginePool, admission: Admission, session: aiohttp.ClientSession, *, reaches_all: bool
+    ) -> None:
         self._engines = engines
+        self._admission = admission
         self._session = session
         self._reaches_all = reaches_all
 
     async def call(self, call: Call, engines: Sequence[Engine]) -> web.Response:
         """Forward `call` to its targets among `engines` (not empty), and return the response for the client."""
-        is_allowed = await self._engines.allows(key_in(call.headers))
-        response = await self._call(call, engines)
-        if not is_allowed:
+        client = Client(key_in(call.headers), call.method, call.target.partition("?")[0])
+        closed = set(await self._admission.closed(client, engines))
+        targets = self._targets(call, engines, closed)
+        if isinstance(targets, web.Response):
+            if self._engines.keys.knows(client):
+                return targets
+            return refusal(401, f"{NEEDS_KEY}; if there are several, also the header {NODE_HEADER}", is_public=True)
+
+        response = await self._call(call, client, targets)
+        if not closed.isdisjoint(targets):
             response.headers.popall(NODE_HEADER, None)
+            hide_details(response)
         return response
 
-    async def _call(self, call: Call, engines: Sequence[Engine]) -> web.Response:
-        targets = self._targets(call, engines)
-        if isinstance(targets, web.Response):
-            return targets
+    async def _call(self, call: Call, client: Client, targets: Sequence[Engine]) -> web.Response:
+        refusals = await asyncio.gather(*(self._refusal_at(engine, client) for engine in targets))
+        for refused in refusals:
+            if refused is not None and refused.status == web.HTTPUnauthorized.status_code:
+                return refused
 
-        responses = await asyncio.gather(*(self._send(call, engine) for engine in targets))
+        async def send(engine: Engine, refused: web.Response | None) -> web.Response:
+            return await self._send(call, engine) if refused is None else refused
+
+        responses = await asyncio.gather(*map(send, targets, refusals))
         failures = [
             f"{engine.node} ({response.status})"
             for engine, response in zip(targets, responses, strict=True)
@@ -112,9 +134,11 @@ class Control:
         responses[0].headers[NODE_HEADER] = _listed([engine.node for engine in targets])
         return responses[0]
 
-    def _targets(self, call: Call, engines: Sequence[Engine]) -> Sequence[Engine] | web.Response:
+    def _targets(
+        self, call: Call, engines: Sequence[Engine], closed: Collection[Engine]
+    ) -> Sequence[Engine] | web.Response:
         path = call.path
-        nodes = _listed(sorted({engine.node for engine in engines}))
+        nodes = _listed(sorted({engine.node for engine in engines if engine not in closed}))
         name = call.headers.get(NODE_HEADER, "")
         if name:
             named = [engine for engine in engines if name in (engine.node, engine.url)]
@@ -133,10 +157,16 @@ class Control:
 
         up = [engine for engine in engines if engine.is_up] or engines
         if path not in CHANGES:
-            return _for_adapter(call, up, hint)
+            return _for_adapter(call, [engine for engine in up if engine not in closed] or up, hint)
         if self._reaches_all:
             return up
         return refusal(400, f"there are several engines: {hint}, or start the router with --control-all to reach all")
+
+    async def _refusal_at(self, engine: Engine, client: Client) -> web.Response | None:
+        try:
+            return await self._admission.refusal_at(engine, client)
+        except (aiohttp.ClientError, TimeoutError) as error:
+            return refusal(502, f"{engine.url}: {error_text(error)}")
 
     async def _send(self, call: Call, engine: Engine) -> web.Response:
         url = URL(engine.url + call.target, encoded=True)
@@ -149,7 +179,7 @@ class Control:
         except (aiohttp.ClientError, TimeoutError) as error:
             return refusal(502, f"{engine.url}: {error_text(error)}")
 
-        if answer.ok and call.path not in QUESTIONS and call.method != hdrs.METH_OPTIONS:
+        if answer.ok and call.path not in QUESTIONS:
             for rank in self._engines.ranks_of(engine):
                 rank.state.slept(time.monotonic(), is_released=_RELEASES.get(call.path))
             await self._engines.check_now(engine, key_in(call.headers))  # the next request must see the change

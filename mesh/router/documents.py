@@ -12,7 +12,7 @@ turn of a conversation gets its documents in the same order as the previous turn
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from hashlib import sha256
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -55,19 +55,23 @@ class Arranged(NamedTuple):
     """For `DocumentOrders.remember`."""
 
 
+MayFollow = Callable[[str], Awaitable[bool]]
+"""Whether a request for this model may follow the order of other clients' requests, and so learn it."""
+
+
 class DocumentOrders:
     """The prefixes of the requests that one router has sent."""
 
     def __init__(self) -> None:
         self._sent: BoundedDict[bytes, None] = BoundedDict(PREFIXES_MAX)
 
-    async def arrange(self, body: RequestBody) -> Arranged | None:
+    async def arrange(self, body: RequestBody, may_follow: MayFollow | None = None) -> Arranged | None:
         """Reorder the documents of a request. None if no document is marked as movable, or if the body is invalid."""
         if body.excess or b'"order"' not in body.text or not may_be_object(body.text):
             return None
 
         try:
-            return await self._arrange(body)
+            return await self._arrange(body, may_follow)
         except (ValueError, RecursionError):
             return None
 
@@ -76,7 +80,7 @@ class DocumentOrders:
         for prefix in prefixes:
             self._sent.put(prefix, None)
 
-    async def _arrange(self, body: RequestBody) -> Arranged | None:
+    async def _arrange(self, body: RequestBody, may_follow: MayFollow | None) -> Arranged | None:
         encode: Callable[[Any], bytes] = msgspec.json.encode
         try:
             request = msgspec.json.decode(body.text)
@@ -93,8 +97,11 @@ class DocumentOrders:
         pieces = _pieces(messages, marked)
         head = _digest([request.get(name) for name in HEAD_FIELDS])
 
+        model = request.get("model")
+        follows = may_follow is None or await may_follow(model if isinstance(model, str) else "")
+
         await body.pause()
-        order, prefixes = _Search(self._sent, pieces).best_order(head)
+        order, prefixes = _Search(self._sent if follows else (), pieces).best_order(head)
         documents = [part for parts in marked for part in parts]
         _place(messages, marked, (documents[index] for index in order))
 

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from math import inf
-from typing import Self
+from typing import Literal, Self
 
 from kvmesh.router.connections import IDLE_S
 from kvmesh.router.engine_state import EngineState, Verdict
@@ -19,6 +19,8 @@ from kvmesh.router.response_reader import ResponseReader
 from kvmesh.routing.account import EngineAccount, SentRequest
 from kvmesh.routing.history import EngineId
 from kvmesh.routing.prompt import ChunkedPrompt
+
+KeyHint = Literal["none", "client_with_key", "refusal", "checked"]
 
 
 @dataclass(eq=False, slots=True)
@@ -46,7 +48,11 @@ class Engine:
     """``IP:PORT``, as gateways name it. Empty until the first check."""
     is_checked: bool = False
     wants_key: bool = False
-    """The engine lists its models only with an API key."""
+    """The engine refuses clients without an API key."""
+    lists_openly: bool = False
+    """It wants a key, but not for its list of models, as llama.cpp and some proxies do."""
+    key_hint: KeyHint = "none"
+    """What suggests that it wants a key, although it lists its models to anyone."""
     read_at: float = -inf
     """When the engine's model list was last fetched with a client's API key."""
     role: str = "both"

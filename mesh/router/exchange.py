@@ -12,6 +12,8 @@ from envoy.extensions.filters.http.ext_proc.v3.processing_mode_pb2 import Proces
 from envoy.service.ext_proc.v3 import external_processor_pb2 as ext_proc
 from google.protobuf.struct_pb2 import ListValue
 
+from kvmesh.router.admission import NO_ACCESS
+from kvmesh.router.api_keys import Client, key_in
 from kvmesh.router.decision import Decision
 from kvmesh.router.engine import Attempt
 from kvmesh.router.headers import PREFILLER, RANK, SIDECAR_TARGETS
@@ -35,6 +37,7 @@ class Exchange:
         """What the engine gets in place of `body`, if the router has removed fields."""
         self.subset: Collection[str] | None = None
         """The engines that the request may go to, as ``IP:PORT``. None: any."""
+        self.access = NO_ACCESS
         self.model = ""
         self.is_stream = False
 
@@ -102,6 +105,13 @@ class Exchange:
 
         for attempt in self.attempts:
             running.callback(attempt.blame)  # a picker cannot retry to learn whose fault an error is
+
+    @property
+    def client(self) -> Client:
+        """The request's sender, as far as the picker sees it."""
+        method = self.headers.get(":method", "")
+        path = self.headers.get(":path", "").partition("?")[0]
+        return Client(key_in(self.headers), method, path, is_behind_gateway=True, subset=self.subset)
 
     @property
     def sees_output(self) -> bool:

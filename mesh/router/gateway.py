@@ -36,9 +36,8 @@ from grpc_health.v1 import health_pb2 as health
 
 from kvmesh.node.addresses import bind_address, join_host_port
 from kvmesh.router import stored_responses
-from kvmesh.router.api_keys import key_in
 from kvmesh.router.bodies import BODY_BYTES_MAX, Body
-from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, control_path
+from kvmesh.router.control import NODE_HEADER, Call, is_control
 from kvmesh.router.decision import Decision
 from kvmesh.router.engine import Engine
 from kvmesh.router.exchange import Exchange, add_addresses, add_tag, read_headers, respond, set_headers
@@ -95,14 +94,12 @@ class EndpointPicker:
                 delayed.append(answer)
                 refused = self._reserve(exchange, share, len(exchange.body) - had_bytes)
                 if refused is not None:
-                    yield respond(exchange, refused)
+                    yield respond(exchange, self._proxy.intake.for_client(refused, exchange.client))
                     return
 
                 if exchange.is_complete:
                     selected = await self._select(exchange, share)
                     if isinstance(selected, web.Response):
-                        if not self._proxy.engines.keys.allow(key_in(exchange.headers)):
-                            hide_details(selected)
                         yield respond(exchange, selected)
                         return
 
@@ -136,16 +133,16 @@ class EndpointPicker:
 
     async def _select(self, exchange: Exchange, share: Body) -> Decision | web.Response:
         target = exchange.headers.get(":path", "")
+        method = exchange.headers.get(":method", "POST")
         body = bytes(exchange.body)
         allowed = [engine for engine in self._proxy.engines.servers() if _is_ready(engine, exchange.subset)]
-        if control_path(target) in CONTROL_PATHS and allowed and exchange.has_body:
+        if is_control(method, target) and allowed and exchange.has_body:
             # A gateway sends a request to one engine, so the router makes these calls itself.
             headers = {name: value for name, value in exchange.headers.items() if not name.startswith(":")}
-            call = Call(exchange.headers.get(":method", "POST"), target, headers, body)
-            return await self._proxy.control.call(call, allowed)
+            return await self._proxy.control.call(Call(method, target, headers, body), allowed)
 
         prepared = await self._proxy.intake.prepare(
-            target, body, exchange.headers, exchange.record, share, reorders=False
+            target, body, exchange.headers, exchange.client, exchange.record, share
         )
         if isinstance(prepared, web.Response):
             return prepared
@@ -155,13 +152,18 @@ class EndpointPicker:
             exchange.changed_body = prepared.body
         if not exchange.has_body:
             request = request._replace(is_inference=True)
+        exchange.access = prepared.access
         exchange.model = request.model[:LOGGED_CHARS_MAX]
         exchange.is_stream = request.is_stream
         exchange.record.is_inference = request.is_inference
 
         excluded = [engine for engine in self._proxy.engines.all() if not _is_ready(engine, exchange.subset)]
         selected = self._proxy.select(request, excluded, disaggregates=True)
-        return self._proxy.no_engine(request.model) if selected is None else selected
+        if selected is None:
+            selected = self._proxy.no_engine(request.model)
+        if isinstance(selected, web.Response) and not prepared.access.is_accepted:
+            hide_details(selected)
+        return selected
 
     def _note_body(self, exchange: Exchange, decision: Decision, data: bytes) -> None:
         """Read the response, if the gateway sends it: its output and errors, and a stored response's id."""
@@ -206,10 +208,7 @@ class EndpointPicker:
         if status in FAILED:
             self._proxy.engines.check_soon()
 
-        method = exchange.headers.get(":method", "")
-        path = exchange.headers.get(":path", "").partition("?")[0]
-        keys = self._proxy.engines.keys
-        if not keys.note(key_in(exchange.headers), method, path, status, wants_key=decision.engine.wants_key):
+        if not self._proxy.admission.note(exchange.client, exchange.access, decision.engine, status):
             return
 
         set_headers(answer.header_mutation, {NODE_HEADER: decision.engine.node, "x-kvmesh-reason": decision.reason})

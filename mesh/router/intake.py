@@ -12,14 +12,15 @@ from aiohttp import web
 
 from kvmesh.prompts.body import PATHS
 from kvmesh.prompts.json_shape import TOO_MANY_FIELDS, shape_of
-from kvmesh.router.api_keys import ApiKey, key_in
+from kvmesh.router.admission import NO_ACCESS, Access, Admission
+from kvmesh.router.api_keys import Client
 from kvmesh.router.bodies import Body
 from kvmesh.router.breaks import Analysis, with_sorted_tools
 from kvmesh.router.disaggregation import PARAMS, without_handover
 from kvmesh.router.documents import DocumentOrders
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.prompt_reader import PromptReader
-from kvmesh.router.refusal import refusal
+from kvmesh.router.refusal import hide_details, refusal
 from kvmesh.router.request_body import RequestBody, joined, open_body
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
 from kvmesh.routing.prompt import InferenceRequest
@@ -36,10 +37,11 @@ class Prepared:
 
     body: bytes
     prompt: InferenceRequest
-    key: ApiKey
+    client: Client
     share: Body
     is_plain: bool
     """The body is neither compressed nor in another encoding than UTF-8."""
+    access: Access = NO_ACCESS
     order: list[int] = field(default_factory=list)
     """The original indexes of the request's movable documents, in their new order; empty if it has none."""
     unconfirmed_prefixes: list[bytes] = field(default_factory=list)
@@ -57,30 +59,37 @@ class Intake:
     """Prepares the requests of one router."""
 
     def __init__(
-        self, engines: EnginePool, prompts: PromptReader, statistics: Statistics, *, sorts_tools: bool
+        self,
+        engines: EnginePool,
+        admission: Admission,
+        prompts: PromptReader,
+        statistics: Statistics,
+        *,
+        sorts_tools: bool,
     ) -> None:
         self.orders = DocumentOrders()
         self._engines = engines
+        self._admission = admission
         self._prompts = prompts
         self._statistics = statistics
         self._sorts_tools = sorts_tools
 
     async def prepare(
-        self, target: str, sent: bytes, headers: Mapping[str, str], record: Record, share: Body, *, reorders: bool
+        self, target: str, sent: bytes, headers: Mapping[str, str], client: Client, record: Record, share: Body
     ) -> Prepared | web.Response:
         """Returns a response instead if the request is refused.
 
-        `target`: its path and query string. `reorders`: whether its documents and tools may change their order.
+        `target`: its path and query string. Behind a gateway, its documents and tools keep their order.
         """
         body = await open_body(sent, headers, share)
         if isinstance(body, web.Response):
-            return body
+            return self.for_client(body, client)
 
-        prepared = Prepared(sent, InferenceRequest(), key_in(headers), share, is_plain=False)
-        if reorders and not body.excess:
-            body = await self._reordered(body, target.partition("?")[0], prepared)
+        prepared = Prepared(sent, InferenceRequest(), client, share, is_plain=False)
+        if not (client.is_behind_gateway or body.excess):
+            body = await self._reordered(body, prepared)
 
-        prompt = await self._read(target, body, prepared.key, headers.get("user-agent", ""), record)
+        prompt = await self._read(target, body, prepared, headers.get("user-agent", ""), record)
         if prompt.is_undecodable and prompt.is_inference and self._engines.models.has_several():
             return refusal(400, UNDECODABLE, is_public=True)
 
@@ -91,24 +100,35 @@ class Intake:
 
         prepared.body = body.sent
         prepared.is_plain = body.is_plain
-        prepared.prompt = prompt._replace(has_unknown_key=not self._engines.keys.allow(prepared.key))
+        prepared.prompt = prompt._replace(has_unknown_key=not prepared.access.is_accepted)
         await body.pause()
         return prepared
 
-    async def _reordered(self, body: RequestBody, path: str, prepared: Prepared) -> RequestBody:
-        """A client with an unknown key must not see the order, as it would in the response of ``/tokenize``."""
-        is_allowed = self._engines.keys.allow(prepared.key)
-        if is_allowed or path in PATHS:
-            arranged = await self.orders.arrange(body)
-            if arranged is not None:
-                body = body.with_text(arranged.text)
-                prepared.order = arranged.order
-                if is_allowed:
-                    self.orders.remember(arranged.prefixes)
-                else:
-                    prepared.unconfirmed_prefixes = arranged.prefixes
+    def for_client(self, refused: web.Response, client: Client) -> web.Response:
+        """A refusal of a request whose model is not known yet, with its cause only if the client may learn it."""
+        if not self._engines.keys.knows(client):
+            hide_details(refused)
+        return refused
 
-        if self._sorts_tools and path in PATHS:
+    async def _reordered(self, body: RequestBody, prepared: Prepared) -> RequestBody:
+        follows = False
+
+        async def may_follow(model: str) -> bool:
+            nonlocal follows
+            access = await self._admission.access(prepared.client, model)
+            follows = access.may_use_cache and not access.closed
+            return follows
+
+        arranged = await self.orders.arrange(body, may_follow)
+        if arranged is not None:
+            body = body.with_text(arranged.text)
+            prepared.order = arranged.order
+            if follows:
+                self.orders.remember(arranged.prefixes)
+            else:
+                prepared.unconfirmed_prefixes = arranged.prefixes
+
+        if self._sorts_tools and prepared.client.path in PATHS:
             await body.pause()
             body = body.with_text(with_sorted_tools(body.text))
 
@@ -116,13 +136,17 @@ class Intake:
         return body
 
     async def _read(
-        self, target: str, body: RequestBody, key: ApiKey, user_agent: str, record: Record
+        self, target: str, body: RequestBody, prepared: Prepared, user_agent: str, record: Record
     ) -> InferenceRequest:
         def analyse(scope: bytes, path: str, request: Any) -> None:
             if (counts := self._statistics.breaks) is not None:
                 record.analysis = Analysis(counts, scope, path, request, user_agent)
 
-        request = await self._prompts.read(target, body, key, analyse)
+        async def may_use_cache(model: str) -> bool:
+            prepared.access = await self._admission.access(prepared.client, model)
+            return prepared.access.may_use_cache
+
+        request = await self._prompts.read(target, body, prepared.client.key, analyse, may_use_cache)
 
         record.model = (request.model or request.alias)[:LOGGED_CHARS_MAX]
         record.is_known_model = bool(request.model) and self._engines.models.is_known(request.model)

@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
-from itertools import islice
 from math import inf
 from typing import Any, Final
 
@@ -27,7 +26,7 @@ from kvmesh.limits import STALL_TIMEOUT_S_DEFAULT
 from kvmesh.loop_lag import LoopLag, timeout_without_lag
 from kvmesh.protocol.engine_report import REFUSAL
 from kvmesh.protocol.responses.stats import IS_ROUTER
-from kvmesh.router.api_keys import REFUSED, AcceptedKeys
+from kvmesh.router.api_keys import REFUSED, AcceptedKeys, Client
 from kvmesh.router.connections import CONNECT_TIMEOUT_S, UNREACHABLE, address_of, is_cut_off, is_own_fault
 from kvmesh.router.engine import Engine
 from kvmesh.router.engine_state import STATES, EngineState, State
@@ -213,6 +212,8 @@ class EnginePool:
             update_suspects()
             if state == "down":
                 engine.is_new = True
+                engine.lists_openly = False
+                engine.key_hint = "none"
                 engine.account.gpu.clear()
 
             level = logging.WARNING if state in ("suspect", "down") else logging.INFO
@@ -220,12 +221,17 @@ class EnginePool:
 
         health = EngineState(on_change, on_adapters)
         engine = Engine(node, url, rank, state=health, is_backend=(node, url) in self._backends)
+        engine.wants_key = self.keys.are_required  # until its first check
         return engine
 
     def load_of(self, engine: Engine) -> NodeLoad | None:
         """The engine's load as its agent last reported it; None if that agent does not respond."""
         load = self.loads.get(engine.node)
         return None if load is None else load.of(engine.url, engine.rank)
+
+    def base_models_of(self, engine: Engine) -> Collection[str]:
+        """The engine's base models, as it lists them or its agent reports them. If unknown, the one name ""."""
+        return engine.base_models or (self.load_of(engine) or NO_LOAD).base_models or ("",)
 
     def has_working_agent(self, engine: Engine) -> bool:
         """Whether the engine's agent responds and is not draining. A handover needs this at both ends."""
@@ -278,12 +284,12 @@ class EnginePool:
     def _find_eligible(self, model: str, excluded: Collection[Engine], now: float) -> list[Engine]:
         engines = [
             engine
-            for engine in self._serving(model)
+            for engine in self.serving(model)
             if engine.state.name != "leaving" and engine not in excluded and not engine.state.has_stalled
         ]
         return _preferred(engines, model, now)
 
-    def _serving(self, model: str) -> list[Engine]:
+    def serving(self, model: str) -> list[Engine]:
         """The engines that serve `model`, or else those that may. For a model that nobody has seen, all engines."""
         engines = self.all()
         if not model:
@@ -368,14 +374,6 @@ class EnginePool:
                 return
             await self._models_read.wait()
 
-    async def allows(self, key: Mapping[str, str]) -> bool:
-        """As `AcceptedKeys.allow`, but a key that no request has used yet is tried at an engine."""
-        if key and not self.keys.allow(key):
-            guarded = (server for server in self.servers() if server.wants_key and server.is_up)
-            for server in islice(guarded, 1):
-                await self._check(server, key)
-        return self.keys.allow(key)
-
     async def close(self) -> None:
         """Cancel the background fetch of the engines' model lists, if one is running."""
         reading = self._reading
@@ -433,7 +431,8 @@ class EnginePool:
         if status == 200 and not has_changed:
             self._warn_of_missing_adapters(server, cards)
 
-        self._note_key(server, key, status)
+        if key is None:
+            self._note_wants_key(server, status)
         for engine in self.ranks_of(server):
             if status == 200:
                 self._set_models(engine, cards)
@@ -443,18 +442,16 @@ class EnginePool:
                 engine.address = address
                 engine.is_checked = True
                 engine.state.checked(fault, time.monotonic(), is_gone=is_gone, is_cut_off=is_silent)
+        if key and status == 200 and server.wants_key and not server.lists_openly:
+            self.keys.accept(Client(key), self.base_models_of(server), time.monotonic())
 
-    def _note_key(self, server: Engine, key: Mapping[str, str] | None, status: int) -> None:
+    def _note_wants_key(self, server: Engine, status: int) -> None:
         """Learn from the status of ``/v1/models``. An engine that does not respond still wants its key."""
-        if key is not None:
-            if status == 200:
-                self.keys.note(key, "GET", "/v1/models", status, wants_key=server.wants_key)
-            return
         if not status or status in FAILED:
             return
 
         for engine in self.ranks_of(server):
-            engine.wants_key = status in REFUSED
+            engine.wants_key = status in REFUSED or engine.lists_openly
         if server.wants_key != self.keys.are_required:
             self.keys.are_required = any(engine.wants_key for engine in self._known.values())
 
@@ -547,7 +544,8 @@ def _by_url(engines: Iterable[Engine]) -> dict[str, list[Engine]]:
 
 
 def _must_read(engine: Engine) -> bool:
-    return engine.is_up and engine.wants_key and time.monotonic() - engine.read_at > CHECK_INTERVAL_S
+    is_guarded = engine.wants_key and not engine.lists_openly
+    return engine.is_up and is_guarded and time.monotonic() - engine.read_at > CHECK_INTERVAL_S
 
 
 def _models(text: bytes) -> list[ModelCard]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import random
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 import aiohttp
@@ -86,12 +86,14 @@ class PromptReader:
         body: RequestBody,
         key_headers: Mapping[str, str],
         analyse: Callable[[bytes, str, Body], object] | None = None,
+        may_use_cache: Callable[[str], Awaitable[bool]] | None = None,
     ) -> InferenceRequest:
         """Parse a request. An invalid one raises nothing: the engine that receives it returns the error.
 
         `target`: the request's path, with its query string.
         `key_headers`: the headers that carry the client's API key.
         `analyse`: for a chat request, called with its cache scope (salt, API key and so on), path and parsed fields.
+        `may_use_cache`: called with the request's model. If it returns False, the prompt is not read.
         """
         path = target.partition("?")[0]
         request = InferenceRequest(
@@ -101,17 +103,19 @@ class PromptReader:
             response_id=id_in_path(path),
         )
         decoded = await decode(body, has_prompt=path in PATHS)
+        model = await model_outside_json(target, body.text) if decoded is None else decoded.head.model_name
+        await self._engines.read_models(key_headers, model)
+        is_admitted = may_use_cache is None or await may_use_cache(model)
         if decoded is None:
-            model = await model_outside_json(target, body.text)
-            await self._engines.read_models(key_headers, model)
             return request._replace(model=model, is_undecodable=not (model or await is_form(body.text)))
 
-        await self._engines.read_models(key_headers, decoded.head.model_name)
         request = with_head(request, decoded.head, path)
         if self._engines.models.is_alias(request.model):
             request = request._replace(model="", alias=request.model)
         if request.response_id:
             return request._replace(fallback="stored_response")
+        if not is_admitted:
+            return request._replace(fallback="unknown_key")
         if body.excess and path in (*PATHS, GENERATE):
             return self._too_large(request, body.excess)
 

@@ -23,7 +23,7 @@ _TYPES: Final = {
 _SERVER_TYPES: Final = ("server_error", "api_error")
 _CLIENT_TYPES: Final = ("invalid_request_error", "invalid_request_error")
 _READABLE: Final = {"Access-Control-Allow-Origin": "*", "Access-Control-Expose-Headers": hdrs.RETRY_AFTER}
-"""CORS headers that let cross-origin pages read a retryable error and its ``Retry-After``. It holds nothing private."""
+"""CORS headers that let cross-origin pages read a 401, or an error's ``Retry-After``. They hold nothing private."""
 NO_DETAILS: Final = "the router gives the cause only to clients whose API key an engine has accepted"
 RETRY_AFTER_S: Final = 5
 
@@ -44,6 +44,8 @@ def refusal(status: int, why: str, *, retry_after_s: float | None = None, is_pub
     if retry_after_s is not None:
         seconds = max(math.ceil(min(retry_after_s, 3600)), 1)
         response.headers.update(_READABLE | {hdrs.RETRY_AFTER: str(seconds)})
+    if status == web.HTTPUnauthorized.status_code:
+        response.headers.update(_READABLE | {hdrs.WWW_AUTHENTICATE: "Bearer"})
     in_api_form(response, "")
     return response
 

@@ -51,6 +51,7 @@ _REMEDIES: Final = {
     "no_text": "the router finds no prompt in their bodies",
     "stored_response": "they continue a stored response, whose prompt the router does not see",
     "too_large": "they exceed a limit of the router, which its log names",
+    "unknown_key": "the engines serve them, but their /v1/models does not accept the same API key",
 }
 
 log = logging.getLogger(__name__)

@@ -3,10 +3,10 @@
 It changes only hop-by-hop headers, the order of documents where a request allows that (`documents`), the parameters of
 a handover (`disaggregation`) and its cached tokens (`usage`), and adds a tag that the connector removes (`tagging`). A
 response has two more headers: the node that it came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``), unless the
-engines refuse its client (`api_keys`). If an engine fails before its first output, another one gets the request, unless
-it may have had side effects. If the engine fails later, the client's connection breaks too. If a client disconnects,
-its request is cancelled, as without a proxy. Requests that change an engine are handled by `control`. Runs on the event
-loop.
+engines refuse its client (`admission`). If an engine fails before its first output, another one gets the request,
+unless it may have had side effects. If the engine fails later, the client's connection breaks too. If a client
+disconnects, its request is cancelled, as without a proxy. Requests that change an engine are handled by `control`. Runs
+on the event loop.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ from aiohttp import hdrs, web
 from kvmesh.loop_lag import timeout_without_lag
 from kvmesh.protocol.responses.stats import RouterStats
 from kvmesh.router import stored_responses
-from kvmesh.router.api_keys import key_in
+from kvmesh.router.admission import NO_ACCESS, Admission
+from kvmesh.router.api_keys import Client, key_in
 from kvmesh.router.bodies import Body, BodyMemory
 from kvmesh.router.breaks import Analysis
-from kvmesh.router.control import CONTROL_PATHS, Call, Control
+from kvmesh.router.control import Call, Control, is_control
 from kvmesh.router.decision import Decision, EngineSelector
 from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure
 from kvmesh.router.engine import Attempt, Engine
@@ -92,13 +93,14 @@ class Proxy:
             engines, routes, prefetch, self.statistics, settings.max_wait_s, settings.prefill_tokens
         )
         self.select = self.selector.select
-        self.control = Control(engines, new_connections, reaches_all=settings.control_all)
+        self.admission = Admission(engines)
+        self.control = Control(engines, self.admission, new_connections, reaches_all=settings.control_all)
         self.bodies = BodyMemory(settings.body_memory_bytes)
 
         self._new_connections = new_connections
         self.learner = KeyLearner(engines, self.selector.histories, self.statistics.self_check, ask_agent, routes.runs)
         self._prompts = PromptReader(engines, self.selector.histories, self.learner, tag_key)
-        self.intake = Intake(engines, self._prompts, self.statistics, sorts_tools=settings.sort_tools)
+        self.intake = Intake(engines, self.admission, self._prompts, self.statistics, sorts_tools=settings.sort_tools)
         self._signal_failure = signal_failure
         self._warnings = ThrottledLog(log)
 
@@ -153,8 +155,6 @@ class Proxy:
 
             if not response.prepared:
                 record.engine = None
-                if not self.engines.keys.allow(key_in(request.headers)):
-                    hide_details(response)
                 in_api_form(response, request.path)
             record.status = response.status
             return response
@@ -164,12 +164,18 @@ class Proxy:
             self.statistics.end(record, request.method, request.path, request.remote, request_id)
 
     async def _forward(self, request: web.Request, record: Record, share: Body) -> web.StreamResponse:
-        """Forward the request, retrying on other engines until one serves it or no further retry is allowed."""
         prepared = await self._prepare(request, record, share)
         if isinstance(prepared, web.Response):
             return prepared
 
-        tries = Tries(request.method in SAFE_METHODS or request.path in REPEATABLE)
+        response = await self._try_engines(request, record, prepared)
+        if not prepared.access.is_accepted:
+            hide_details(response)
+        return response
+
+    async def _try_engines(self, request: web.Request, record: Record, prepared: Prepared) -> web.StreamResponse:
+        """Forward the request, retrying on other engines until one serves it or no further retry is allowed."""
+        tries = Tries(request.method in SAFE_METHODS or request.path in REPEATABLE, prepared.access.closed)
         while (decision := await self._next(prepared, tries)) is not None:
             if isinstance(decision, web.Response):
                 return decision
@@ -190,15 +196,17 @@ class Proxy:
         if VIA in request.headers.get(hdrs.VIA, ""):
             why = "routing loop: a --backend or an agent's --engine points to this router"
             return refusal(508, why, is_public=True)
+
+        client = _client_of(request)
         body = await share.read(request)
         if not isinstance(body, bytes):
-            return body
+            return self.intake.for_client(body, client)
 
         target = request.rel_url.raw_path_qs
-        if request.path.rstrip("/") in CONTROL_PATHS and (engines := self.engines.servers()):
+        if is_control(request.method, target) and (engines := self.engines.servers()):
             return await self.control.call(Call(request.method, target, request.headers, body), engines)
 
-        return await self.intake.prepare(target, body, request.headers, record, share, reorders=True)
+        return await self.intake.prepare(target, body, request.headers, client, record, share)
 
     async def _try_engine(
         self, request: web.Request, record: Record, prepared: Prepared, decision: Decision, tries: Tries
@@ -214,6 +222,9 @@ class Proxy:
         attempt = decision.attempt(model, is_stream=is_stream, is_inference=is_inference)
         with attempt, ExitStack() as scope:
             try:
+                refused = await self.admission.refusal_at(engine, prepared.client)
+                if refused is not None:
+                    return refused
                 if is_websocket(request):
                     return await pass_websocket(request, self._new_connections, engine.url)
 
@@ -243,9 +254,7 @@ class Proxy:
     def _own_headers(self, request: web.Request, prepared: Prepared, begun: BegunResponse) -> dict[str, str]:
         """Learn from an engine's status whether it has accepted the client. Only then the client gets our headers."""
         decision = begun.decision
-        path = request.rel_url.raw_path
-        status = begun.answer.status
-        if not self.engines.keys.note(prepared.key, request.method, path, status, wants_key=decision.engine.wants_key):
+        if not self.admission.note(prepared.client, prepared.access, decision.engine, begun.answer.status):
             return {}
 
         self.intake.orders.remember(prepared.unconfirmed_prefixes)
@@ -385,7 +394,7 @@ class Proxy:
         was listed: the caller then forwards the request, so that an engine returns the error."""
         headers = to_engine(request.headers)
         headers.popall(hdrs.ACCEPT_ENCODING, None)
-        key = key_in(request.headers)
+        client = _client_of(request)
         cards: dict[str, Any] = {}
         cors: dict[str, str] = {}
 
@@ -402,7 +411,8 @@ class Proxy:
                 except (msgspec.DecodeError, KeyError, TypeError):
                     if answer.ok:
                         self._warnings.warn(f"/v1/models lacks the models of {engine.url}: its list cannot be read")
-                self.engines.keys.note(key, request.method, request.path, answer.status, wants_key=engine.wants_key)
+                if answer.ok:  # the engines of other models may want other keys
+                    self.admission.note(client, NO_ACCESS, engine, answer.status)
                 cors.update((name, value) for name, value in answer.headers.items() if name.lower().startswith(CORS))
 
         if request.method in (hdrs.METH_GET, hdrs.METH_HEAD) and VIA not in request.headers.get(hdrs.VIA, ""):
@@ -412,3 +422,8 @@ class Proxy:
         if not cards:
             return None
         return web.json_response({"object": "list", "data": list(cards.values())}, headers=cors)
+
+
+def _client_of(request: web.Request) -> Client:
+    method = hdrs.METH_GET if is_websocket(request) else request.method  # as the engine gets it
+    return Client(key_in(request.headers), method, request.rel_url.raw_path)

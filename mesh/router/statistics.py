@@ -27,7 +27,7 @@ BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.175, 0.25, 0.5, 0.75, 1.0, 1.5, 2.
 DECISIONS: Final = ("cached", "fetch", "uncached", "disaggregated", "stored_response", "load_only")
 FALLBACKS: Final = (
     "no_agent", "no_namespace", "no_tokenizer", "tokenizer_error", "tokenizer_timeout", "unreadable", "no_text",
-    "stored_response", "too_large",
+    "stored_response", "too_large", "unknown_key",
 )  # fmt: skip
 """Why a prompt was routed by load only: see docs/metrics.md."""
 CLIENT_LEFT: Final = 499

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Collection
 from math import inf
 from typing import Final
 
@@ -29,12 +30,15 @@ log = logging.getLogger(__name__)
 
 
 class Tries:
-    """The engines at which one request has failed. `may_repeat`: the request has no side effects."""
+    """The engines at which one request has failed.
 
-    def __init__(self, may_repeat: bool) -> None:
+    `may_repeat`: the request has no side effects. `closed`: the engines that want another API key.
+    """
+
+    def __init__(self, may_repeat: bool, closed: Collection[Engine] = ()) -> None:
         self.failed: dict[Engine, str] = {}
-        self.gone: set[Engine] = set()
-        """The failed engines that have certainly not processed the request."""
+        self.gone: set[Engine] = set(closed)
+        """The engines that cannot take the request, and have certainly not processed it."""
         self.too_short: set[Engine] = set()
         """The engines whose context is no longer than that of one that has refused the request."""
         self._may_repeat = may_repeat

@@ -70,7 +70,7 @@ class InferenceRequest(NamedTuple):
     is_undecodable: bool = False
     """The body may name a model, but the router cannot read it."""
     has_unknown_key: bool = False
-    """Engines require an API key, and none has accepted this client's yet."""
+    """The request's engines want an API key, and have not accepted this client's."""
 
     @property
     def is_blind(self) -> bool:

@@ -50,5 +50,9 @@ def test_right_and_wrong_guess_get_equal_responses_without_the_key(router, key):
     right = post(router + CHAT, secret, key=key)
     assert (right[0], right) == (401, post(router + CHAT, other, key=key))
 
-    status, headers, _ = post(f"{router}/tokenize", secret, key=key)
-    assert (status, [name for name in headers if name.startswith("x-kvmesh")]) == (200, [])
+
+@pytest.mark.parametrize("path", ["/invocations", "/tokenize"])
+def test_paths_that_vllm_leaves_open_need_the_key_at_the_router(router, path):
+    body = json.dumps(chat(3))
+
+    assert [post(router + path, body, key=key)[0] for key in ("", "wrong", KEY)] == [401, 401, 200]

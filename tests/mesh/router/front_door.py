@@ -53,10 +53,13 @@ class RawEngine:
         engines.tell(ProcessId(1, "id"), 0.0, queue_tokens=self.queue_tokens, rate=1e3, serves=serves, role=self.role)
         return engines.load(0.0, {})
 
+    def key_for(self, path):
+        return self.key if path.startswith(GUARDED) else ""
+
     async def _handle(self, request):
         body = await request.read()
-        is_guarded = self.key and request.path.startswith(GUARDED) and request.method != "OPTIONS"
-        if is_guarded and request.headers.get("Authorization") != f"Bearer {self.key}":
+        key = self.key_for(request.path)
+        if key and request.method != "OPTIONS" and request.headers.get("Authorization") != f"Bearer {key}":
             return web.json_response({"error": "Unauthorized"}, status=401)
 
         if request.path == "/v1/models":
@@ -68,6 +71,25 @@ class RawEngine:
 
         self.got.append(body)
         return web.json_response({"engine": self.name, "choices": [{"text": "word"}]})
+
+
+class OpenlyListingEngine(RawEngine):
+    """It guards inference, but not its list of models."""
+
+    def key_for(self, path):
+        return "" if path == "/v1/models" else super().key_for(path)
+
+
+class RawSGLang(RawEngine):
+    """It guards all paths but health and metrics, and takes only its admin key for calls that change it
+    (``sglang/srt/utils/auth.py``)."""
+
+    admin_key = "admin"
+
+    def key_for(self, path):
+        if path.startswith(("/health", "/metrics")):
+            return ""
+        return self.admin_key if path in ("/flush_cache", "/set_internal_state") else self.key
 
 
 class Response(NamedTuple):
@@ -86,12 +108,14 @@ class Response(NamedTuple):
 
 
 class FrontDoor:
-    """`held_chunks`: how much of any prompt each node has. `prefetches`: the nodes that were asked to fetch one."""
+    """`held_chunks`: how much of any prompt each node has. `prefetches`: the nodes that were asked to fetch one.
+    `lookups`: how often a prompt was looked up in the index."""
 
     async def start(self, stack, engines, settings):
         self.engines = engines
         self.held_chunks = {}
         self.prefetches = []
+        self.lookups = 0
         for engine in engines:
             await engine.start(stack)
 
@@ -109,6 +133,7 @@ class FrontDoor:
         self._client = await stack.enter_async_context(aiohttp.ClientSession())
 
     def _runs(self, keys, start=0, **_):
+        self.lookups += bool(keys)
         counts = {node: min(chunks, len(keys)) - start for node, chunks in self.held_chunks.items()}
         return [Run(node, count, "ram", 0) for node, count in counts.items() if count > 0]
 

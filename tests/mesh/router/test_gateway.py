@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import math
 from collections.abc import AsyncIterator
 from random import Random
 from typing import Any
@@ -329,20 +328,3 @@ def test_picker_drops_the_handover_of_a_client(mode: str | None) -> None:
     mutation = PickerWithEngines().talk(headers(), body(forged), mode=mode)[-1].request_body.response.body_mutation
 
     assert json.loads(mutation.body or mutation.streamed_response.body)["kv_transfer_params"] == {"other": 1}
-
-
-@pytest.mark.parametrize(("status", "is_told"), [(200, True), (401, False), (404, False)])
-def test_picker_names_the_node_only_to_a_client_that_an_engine_has_accepted(status: int, is_told: bool) -> None:
-    picker = PickerWithEngines()
-    picker.engines.keys.are_required = True
-    for engine in picker.engines.all():
-        engine.wants_key = True
-        engine.read_at = math.inf  # their models are known
-
-    response = {"response_headers": {"headers": {"headers": [{"key": ":status", "raw_value": b"%d" % status}]}}}
-    answer = picker.talk(headers(), body(), response)[-1]
-    assert bool(answer.response_headers.response.header_mutation.set_headers) == is_told
-
-    for engine in picker.engines.all():
-        engine.unreachable("it is gone")
-    assert (" is down" in refused(picker.talk(headers(), body()))[1]) == is_told

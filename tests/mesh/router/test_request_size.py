@@ -5,6 +5,7 @@ from collections import Counter
 
 import pytest
 
+from kvmesh.router.api_keys import Client
 from kvmesh.router.bodies import Body
 from kvmesh.router.engine import Attempt
 from kvmesh.router.statistics import Record
@@ -45,7 +46,7 @@ async def test_known_length_leaves_out_shorter_engines(picks):
 
 async def read(router, path="/v1/completions", **fields):
     body = json.dumps({"model": "m", **fields}).encode()
-    prepared = await router.intake.prepare(path, body, {}, Record(), Body(router.bodies), reorders=False)
+    prepared = await router.intake.prepare(path, body, {}, Client({}, "POST", path), Record(), Body(router.bodies))
     return prepared.prompt
 
 
