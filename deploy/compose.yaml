@@ -1,6 +1,6 @@
 # Two engines on one host, each with its own GPU, share one KV cache and one endpoint, http://localhost:8000/v1:
 #   docker compose --file deploy/compose.yaml up
-# All services listen on loopback only, so they need no cluster key.
+# All services listen on loopback only, and need no --key-file: agent and router share a key in their volume.
 # The agent's --memory suits two GPUs of 48 GB. For others, see "Size the agent's memory" in docs/vllm.md.
 
 x-kvmesh: &kvmesh
@@ -40,6 +40,7 @@ services:
     <<: *kvmesh
     command: router --join 127.0.0.1:7951 --mesh-port 0 --gossip-port 0 --http-port off --shutdown-s 300
     stop_grace_period: 330s
+    volumes: ["agent-state:/var/lib/kvmesh"]
   engine-1:
     <<: *engine
     command:

@@ -26,6 +26,7 @@ from kvmesh.limits import (
 )
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings, has_rdma
+from kvmesh.transport.redaction import redacted_address
 
 if TYPE_CHECKING:
     from ipaddress import IPv4Address, IPv6Address
@@ -35,6 +36,8 @@ LOOPBACK_ONLY = "this node listens on loopback only, so other hosts cannot reach
 MESH_PORT_DEFAULT = 7950
 GOSSIP_PORT_DEFAULT = 7951
 HTTP_PORT_DEFAULT = 7952
+BIND_DEFAULT = "127.0.0.1"
+LOOPBACK_INTERFACE = "lo"
 SLOT = "{slot}"
 """As the last part of a ``--disk``, it stands for a numbered subfolder that the agent chooses."""
 ROUTER_PORT_DEFAULT = 8000
@@ -73,7 +76,7 @@ def socket_default() -> Path:
         return own
 
     in_session = USER_RUNTIME_DIRS / str(os.getuid()) / "kvmesh" / "agent.sock"
-    return next(filter(_is_own_socket, (in_session, _temporary_socket())), own)
+    return next(filter(_is_own_socket, (in_session, temporary_socket())), own)
 
 
 def listening_socket_default() -> Path:
@@ -85,10 +88,11 @@ def listening_socket_default() -> Path:
     runtime = os.environ.get("XDG_RUNTIME_DIR")
     if runtime:
         return Path(runtime) / "kvmesh" / "agent.sock"
-    return _temporary_socket()
+    return temporary_socket()
 
 
-def _temporary_socket() -> Path:
+def temporary_socket() -> Path:
+    """The default socket without a login session. Another user may have taken this path first."""
     return TEMPORARY_DIR / f"kvmesh-{os.getuid()}" / "agent.sock"
 
 
@@ -119,12 +123,13 @@ def state_dir_default() -> Path:
     return Path("/tmp") / f"kvmesh-{os.getuid()}"  # noqa: S108 - the writer makes it 0700 and checks its owner
 
 
-def transports_default() -> tuple[str, ...]:
+def transports_default(bind: str = BIND_DEFAULT) -> tuple[str, ...]:
     """The default of ``--transports``: it includes NIXL only with an RDMA NIC, whose port may come up later.
 
-    Over plain TCP, NIXL is slower than zmq, and UCX does not check access keys.
+    On loopback or without such a NIC, NIXL would use TCP. There it is slower than zmq, and UCX checks no key, so anyone
+    who reaches its port could read and write the arena.
     """
-    if has_rdma():
+    if has_rdma() and not is_loopback(bind) and bind != LOOPBACK_INTERFACE:
         return TRANSPORTS
     return tuple(name for name in TRANSPORTS if name != "nixl")
 
@@ -160,7 +165,7 @@ class NodeSettings:
     """The settings of every long-running process. Raises `SettingsError` with the name of the flag."""
 
     name: str = field(default_factory=name_default)
-    bind: str = "127.0.0.1"
+    bind: str = BIND_DEFAULT
     mesh_port: int = MESH_PORT_DEFAULT
     """0: any free port."""
     join: tuple[str, ...] = ()
@@ -180,10 +185,10 @@ class NodeSettings:
     label: str = ""
     """The cluster's name. Gossip packets with a different label are rejected."""
     key_file: Path | None = None
-    """The file of cluster keys: one base64 key per line, the primary key first. None: no authentication, so any process
-    that can reach this node may use it."""
+    """The file of cluster keys: one base64 key per line, the primary key first. None: the user's own key
+    (`kvmesh.user_key`), which only nodes on loopback may use."""
     insecure: bool = False
-    """Listen beyond loopback without a key."""
+    """Without `key_file`, run with no key at all, on any address."""
     bulk: str = "sealed"
     """Whether chunks are encrypted between nodes that have a key."""
     http_loopback: bool = field(default=False, kw_only=True)
@@ -239,8 +244,8 @@ class NodeSettings:
 
         _one_of("--profile", self.profile, PROFILES)
         _one_of("--bulk", self.bulk, BULK)
-        if self.bulk == "clear" and self.key_file is None:
-            raise SettingsError("--bulk clear needs --key-file: without a cluster key nothing is encrypted anyway")
+        if self.bulk == "clear" and self.key_file is None and self.insecure:
+            raise SettingsError("--bulk clear needs --key-file: with --insecure nothing is encrypted anyway")
         if len(self.label.encode()) > LABEL_BYTES_MAX:
             raise SettingsError(f"--label: use at most {LABEL_BYTES_MAX} bytes")
         if self.map_entries < 1:
@@ -395,7 +400,9 @@ def parse_backend(text: str) -> tuple[str, str]:
     """(node, URL) from ``NAME=URL``."""
     name, _, url = text.partition("=")
     if not url or not re.fullmatch(NAME, name):
-        raise SettingsError(f"--backend {text!r}: write NAME=URL, for example n1=http://127.0.0.1:8001")
+        raise SettingsError(
+            f"--backend {redacted_address(text)!r}: write NAME=URL, for example n1=http://127.0.0.1:8001"
+        )
     return name, parse_url(url, flag="--backend")
 
 
@@ -414,7 +421,8 @@ def parse_url(text: str, *, flag: str) -> str:
         is_url = False
 
     if not is_url:
-        raise SettingsError(f"{flag} {text!r} is not the URL of an engine: write for example http://127.0.0.1:8001")
+        shown = redacted_address(text)
+        raise SettingsError(f"{flag} {shown!r} is not the URL of an engine: write for example http://127.0.0.1:8001")
     return text.rstrip("/").removesuffix("/v1").rstrip("/")
 
 
@@ -522,8 +530,8 @@ def parse_engine_events(text: str) -> tuple[str, str]:
         match = re.fullmatch(r"ipc://.+|tcp://(?:\[[0-9A-Fa-f:.%]+\]|[^\[\]:/;*\s]+):(\d{1,5})", endpoint)
         if not match or (match[1] and not 0 < int(match[1]) <= 65535):
             raise SettingsError(
-                f"--engine-events {text!r}: give the engine's KV events endpoint, such as tcp://127.0.0.1:5557, and "
-                "after a comma its replay_endpoint, if it has one"
+                f"--engine-events {redacted_address(text)!r}: give the engine's KV events endpoint, such as "
+                "tcp://127.0.0.1:5557, and after a comma its replay_endpoint, if it has one"
             )
     return url, replay
 
@@ -554,7 +562,8 @@ def parse_address(text: str, *, flag: str, port: int = MESH_PORT_DEFAULT) -> tup
     """(host, port) from ``HOST:PORT`` or ``[IPv6]:PORT``. `port` is only for the error message's example."""
     match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.%]+)\]|([^\[\]:/\s]+)):(\d{1,5})", text)
     if not match or not 0 < int(match[3]) <= 65535:
-        raise SettingsError(f"{flag} {text!r} is not an address: write HOST:PORT, for example 127.0.0.1:{port}")
+        shown = redacted_address(text)
+        raise SettingsError(f"{flag} {shown!r} is not an address: write HOST:PORT, for example 127.0.0.1:{port}")
     return match[1] or match[2], int(match[3])
 
 

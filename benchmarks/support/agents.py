@@ -57,9 +57,12 @@ def range_of(first: int, count: int) -> list[int]:
 
 
 def node_flags(name: str, state_dir: Path | str, *, mesh_port: int = 0) -> list[str]:
-    """The flags that the benchmarks' agents and routers share. Port 0 selects a free port."""
+    """The flags that the benchmarks' agents and routers share. Port 0 selects a free port.
+
+    Unless a benchmark adds a key file, the nodes have no key, so that it can measure what encryption costs.
+    """
     ports = ["--mesh-port", str(mesh_port), "--gossip-port", "0"]
-    return ["--name", name, "--state-dir", str(state_dir), "--log-level", "error", *ports]
+    return ["--name", name, "--state-dir", str(state_dir), "--log-level", "error", "--insecure", *ports]
 
 
 @contextmanager

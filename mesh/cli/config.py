@@ -111,7 +111,8 @@ def _checked(path: Path, where: str, table: dict[str, Any], types: Types) -> dic
             raise SettingsError(f"--config {path}: {where}{written} is given twice, with '-' and with '_'")
         if not _has_type(value, types[name]):
             expected = " or ".join(WORDS[kind] for kind in types[name])
-            raise SettingsError(f"--config {path}: {where}{written} must be {expected}, not {value!r}")
+            shown = _kind_of(value)  # the value may be a secret, such as a quota's salt
+            raise SettingsError(f"--config {path}: {where}{written} must be {expected}, not {shown}")
 
         if isinstance(value, int):
             settings[name] = str(value)
@@ -123,6 +124,14 @@ def _checked(path: Path, where: str, table: dict[str, Any], types: Types) -> dic
     if unknown:
         raise SettingsError(f"--config {path}: {where}{_describe_unknown(unknown, types, is_top_level=not where)}")
     return settings
+
+
+def _kind_of(value: Any) -> str:
+    if isinstance(value, list):
+        return "a list" if all(isinstance(item, str) for item in value) else "a list of other values"
+    if isinstance(value, dict):
+        return "a table"
+    return WORDS.get(type(value), "a date or time")
 
 
 def _has_type(value: Any, allowed: tuple[type, ...]) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import re
 import signal
 import sys
 from collections.abc import Sequence
@@ -20,6 +21,7 @@ from kvmesh.cli.output import ERROR, printable
 from kvmesh.cli.stack_limit import restart_if_stack_is_large
 from kvmesh.extras import needs
 from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.redaction import redacted, redacted_value
 
 INTERRUPTED = 128 + signal.SIGINT
 TERMINATED = 128 + signal.SIGTERM
@@ -91,7 +93,7 @@ def _drop_service_variables() -> None:
 
 def _fail(sentence: str) -> int:
     with contextlib.suppress(BrokenPipeError):
-        typer.echo(f"kvmesh: {printable(' '.join(sentence.split()))}", err=True)
+        typer.echo(f"kvmesh: {printable(' '.join(redacted(sentence).split()))}", err=True)
     return ERROR
 
 
@@ -99,7 +101,7 @@ def _usage_sentence(error: typer.TyperException) -> str:
     """A usage error as a sentence, with a pointer to the command's help."""
     context = getattr(error, "ctx", None)
     command = context.command_path if context else "kvmesh"
-    message = error.format_message()
+    message = re.sub(r"[\w+]+", lambda word: redacted_value(word[0]), redacted(error.format_message()))
     if not message.endswith((".", "?", "!")):
         message += "."
     return f"{message} See '{command} --help'."

@@ -16,6 +16,7 @@ from kvmesh.cli.output import counted
 from kvmesh.discovery.text import decode_text
 from kvmesh.transport.errors import NamespaceError, SettingsError
 from kvmesh.transport.limits import KEY_BYTES
+from kvmesh.transport.redaction import redacted_value
 
 if TYPE_CHECKING:
     from kvmesh.keys.namespace import Namespace
@@ -32,7 +33,7 @@ def read_bytes(path: Path, *, flag: str) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        raise SettingsError(f"cannot read {flag} {path}: {error.strerror or error}") from None
+        raise SettingsError(f"cannot read {flag} {redacted_value(str(path))}: {error.strerror or error}") from None
 
 
 def read_text(path: Path, flag: str) -> str:

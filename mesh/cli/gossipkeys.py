@@ -19,6 +19,7 @@ from kvmesh.cli.options import AsJson, ClusterFlags
 from kvmesh.cli.output import Column, counted, human_count, print_json, print_line, print_note, print_table, printable
 from kvmesh.discovery.text import decode_text
 from kvmesh.transport.errors import SettingsError
+from kvmesh.transport.redaction import redacted_value
 
 if TYPE_CHECKING:
     from kvmesh.client.cluster import ClusterClient
@@ -37,13 +38,17 @@ def keygen(
     ] = None,
     token: Annotated[
         Path | None,
-        typer.Option(metavar="CLUSTER.key", help="Derive the HTTP bearer token from this cluster key file instead."),
+        typer.Option(metavar="CLUSTER.key", help="Derive the read-only HTTP token from this cluster key file instead."),
+    ] = None,
+    write_token: Annotated[
+        Path | None,
+        typer.Option(metavar="CLUSTER.key", help="Derive the HTTP token that also registers and selects workers."),
     ] = None,
     as_json: AsJson = False,
 ) -> int:
     """Generate a cluster key. Without FILE, it is printed. Copy the key file to every host."""
-    if reader is not None and token is not None:
-        raise SettingsError("--reader and --token exclude each other: pass one at a time")
+    if sum(source is not None for source in (reader, token, write_token)) > 1:
+        raise SettingsError("--reader, --token and --write-token exclude each other: pass one at a time")
 
     if reader is not None:
         from kvmesh.transport.access import ReadOnlyKey
@@ -53,6 +58,10 @@ def keygen(
         from kvmesh.web import guard
 
         return _derived(token, file, "the token", guard.token, as_json=as_json)
+    if write_token is not None:
+        from kvmesh.web import guard
+
+        return _derived(write_token, file, "the write token", guard.write_token, as_json=as_json)
 
     from kvmesh.discovery.gossip.wire.keyring import generate_key, key_fingerprint, key_to_text
 
@@ -178,7 +187,7 @@ def _operation(text: str) -> Operation:
     for operation in OPERATIONS:
         if text == operation:
             return operation
-    raise SettingsError(f"kvmesh keys {text!r}: use one of {', '.join(OPERATIONS)}")
+    raise SettingsError(f"kvmesh keys {redacted_value(text)!r}: use one of {', '.join(OPERATIONS)}")
 
 
 def _key(operation: str, text: str | None) -> bytes:

@@ -101,7 +101,7 @@ def doctor(
         findings = _gpus()
     elif peer is not None:
         peer = with_default_port(peer, GOSSIP_PORT_DEFAULT)
-        findings = [*_probe(peer, node.key_file, node.label), *_speed(peer, agent_flags.socket)]
+        findings = [*_probe(peer, node), *_speed(peer, agent_flags.socket)]
     elif controller is not None:
         findings = _cluster(controller, node.key_file)
     else:
@@ -163,13 +163,18 @@ def _gpus() -> list[Finding]:
     return examine_gpus()
 
 
-def _probe(peer: str, key_file: Path | None, label: str) -> list[Finding]:
+def _probe(peer: str, node: AgentNodeFlags) -> list[Finding]:
     from kvmesh.cli.doctor.probe import probe
     from kvmesh.discovery.gossip.wire.keyring import Keyring
+    from kvmesh.user_key import user_key_for
 
     host, port = parse_address(peer, flag="--peer", port=GOSSIP_PORT_DEFAULT)
-    keyring = None if key_file is None else Keyring.load(key_file)
-    return probe(host, port, keyring, label)
+    keyring = None
+    if node.key_file is not None:
+        keyring = Keyring.load(node.key_file)
+    elif not node.insecure:
+        keyring = user_key_for(host)
+    return probe(host, port, keyring, node.label)
 
 
 def _speed(peer: str, agent: Path | None) -> list[Finding]:

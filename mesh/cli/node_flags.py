@@ -55,7 +55,7 @@ KeyFile = Annotated[
     flag(
         "--key-file",
         metavar="FILE",
-        show_default="none, for a single host",
+        show_default="the user's own key, on loopback",
         help="The cluster key file: one key per line, the primary first. 'kvmesh keygen FILE' creates one.",
     ),
 ]
@@ -131,7 +131,7 @@ class NodeFlags:
     label: Label = ""
     key_file: KeyFile = None
     insecure: Annotated[
-        bool, flag("--insecure", help="Allow a non-loopback --bind without a cluster key: no authentication.")
+        bool, flag("--insecure", help="Without --key-file, use no key at all: anyone who reaches the node is a member.")
     ] = False
     bulk: Annotated[
         str,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -24,6 +24,10 @@ from kvmesh.transport import Transport, open_zmq
 from kvmesh.transport.access import READER_PREFIX, Access, ClusterKeys, ReadOnlyKey
 from kvmesh.transport.errors import AgentUnavailableError, ProtocolError, UnreachableError
 from kvmesh.transport.limits import CALL_TIMEOUT_S
+from kvmesh.user_key import user_key_for
+
+PEER_HAS_NO_KEY: Final = "the peer has none"
+"""In the transport's error."""
 
 
 def open_cluster_client(
@@ -33,7 +37,7 @@ def open_cluster_client(
 
     `agent`: the path of the agent's Unix socket.
     `controller`: the controller's address, as ``HOST:PORT``.
-    `key_file`: the cluster key or a read-only key, for a controller that requires one.
+    `key_file`: the cluster key or a read-only key, for a controller that was started with ``--key-file``.
 
     Raises `AgentUnavailableError` if none responds.
     """
@@ -73,9 +77,12 @@ class ControllerClient(ClusterClient):
     def __init__(self, address: str, key_file: Path | None = None) -> None:
         self._address = address
         self._key_file = key_file
-        access = access_of(key_file) if key_file is not None else None
+        self._access = _default_access(address) if key_file is None else access_of(key_file)
         self._runner = asyncio.Runner()
-        self._transport: Transport = self._runner.run(open_zmq("127.0.0.1", 0, None, _refuse, access=access))
+        self._transport = self._open()
+
+    def _open(self) -> Transport:
+        return self._runner.run(open_zmq("127.0.0.1", 0, None, _refuse, access=self._access))
 
     def close(self) -> None:
         """Disconnect."""
@@ -94,6 +101,8 @@ class ControllerClient(ClusterClient):
             response = self._runner.run(self._transport.call(self._address, request, timeout_s=timeout_s))
         except UnreachableError as error:
             why = str(error).partition(f"{self._address}: ")[2]
+            if PEER_HAS_NO_KEY in why and self._key_file is None and self._access is not None:
+                return self._ask_without_key(query)
             if "key" in why:
                 raise WrongKeyError(f"{self._address} {self._wrong_key(why)}") from None
             detail = f" ({why})" if why else ""
@@ -104,13 +113,26 @@ class ControllerClient(ClusterClient):
         document: dict[str, Any] = msgspec.json.decode(response)
         return document
 
+    def _ask_without_key(self, query: queries.ClusterQuery) -> dict[str, Any]:
+        """Drop the user's own key, for a node with ``--insecure``."""
+        self._runner.run(self._transport.close())
+        self._access = None
+        self._transport = self._open()
+        return self._ask(query)
+
     def _wrong_key(self, why: str) -> str:
         """The user-facing message for a cluster key mismatch, with its fix. `why` is the transport's error text."""
         if self._key_file is None:
-            return "requires the cluster key: pass --key-file"
-        if "the peer has none" in why:
+            return "requires the cluster key: pass --key-file, or run this as the user who started it"
+        if PEER_HAS_NO_KEY in why:
             return "has no cluster key: omit --key-file, or start all of its nodes with it"
-        return f"rejects the cluster key in {self._key_file}: copy its key file, or create a new read-only key there"
+        advice = "copy its key file, or create a new read-only key there. If it has no --key-file, give none"
+        return f"rejects the cluster key in {self._key_file}: {advice}"
+
+
+def _default_access(address: str) -> Access | None:
+    keyring = user_key_for(address.rpartition(":")[0].strip("[]"))
+    return None if keyring is None else ClusterKeys(lambda: keyring.keys)
 
 
 def access_of(key_file: Path) -> Access:

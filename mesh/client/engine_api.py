@@ -16,9 +16,11 @@ from kvmesh.prompts.vllm_release import OLDEST, VERSION, Release, release_in
 from kvmesh.protocol.engine_sleep import SLEEP_PATHS, says_asleep
 from kvmesh.settings import is_loopback, parse_url
 from kvmesh.transport.errors import CallerError, UnreachableError
+from kvmesh.transport.redaction import HIDDEN
 
 WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")
 """The metrics in which vLLM and SGLang count their queued requests."""
+SECRET_CHARS_MIN: Final = 6
 
 
 class RejectedError(CallerError):
@@ -38,8 +40,7 @@ class Engine:
         self.url = parse_url(url, flag="--engine")
         self.is_loopback = is_loopback(urllib.parse.urlsplit(self.url).hostname or "")
         self._headers = {"Content-Type": "application/json"}
-        if api_key:
-            self._headers["Authorization"] = f"Bearer {api_key}"
+        self._api_key = _checked_key(api_key)
         if rank is not None:
             self._headers["X-data-parallel-rank"] = str(rank)
         self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -55,7 +56,7 @@ class Engine:
                 return bytes(response.read())
         except urllib.error.HTTPError as error:
             with error:
-                raise RejectedError(error.code, error.read()) from None
+                raise RejectedError(error.code, self._without_key(error.read())) from None
         except (OSError, http.client.HTTPException) as error:
             why = getattr(error, "reason", error)
             raise UnreachableError(f"the engine at {self.url} does not respond ({why})") from None
@@ -124,7 +125,16 @@ class Engine:
                 self._sleep_paths = [other for other in self._sleep_paths if other != path]
 
     def _request(self, path: str, data: bytes | None = None) -> urllib.request.Request:
-        return urllib.request.Request(self.url + path, data, self._headers)  # noqa: S310 - parse_url takes http alone
+        request = urllib.request.Request(self.url + path, data, self._headers)  # noqa: S310 - parse_url takes only http
+        if self._api_key:  # a redirect may lead to any host
+            request.add_unredirected_header("Authorization", f"Bearer {self._api_key}")
+        return request
+
+    def _without_key(self, response: bytes) -> bytes:
+        """Some gateways quote the key that they refuse. A short one is a placeholder, and may be part of any word."""
+        if len(self._api_key) < SECRET_CHARS_MIN:
+            return response
+        return response.replace(self._api_key.encode(), HIDDEN.encode())
 
     def has_waiting(self) -> bool:
         """Whether requests are queued at the engine. False if its metrics do not show that."""
@@ -133,6 +143,14 @@ class Engine:
         except CallerError:
             return False
         return any(line.startswith(WAITING) and float(line.rsplit(" ", 1)[1]) > 0 for line in lines)
+
+
+def _checked_key(api_key: str) -> str:
+    """The key without the line end that a file or a Kubernetes Secret leaves. Python's own error would quote it."""
+    key = api_key.strip().removeprefix("\ufeff")
+    if not (key.isascii() and key.isprintable()):
+        raise CallerError("the API key has a line break, or a character that is not ASCII: check KVMESH_ENGINE_API_KEY")
+    return key
 
 
 def _reason(status: int, response: bytes) -> str:

@@ -1,11 +1,13 @@
 """Decides which HTTP requests are allowed.
 
-On a non-loopback address, a client needs a token derived from the cluster key, as ``Authorization: Bearer TOKEN``. The
-token is HKDF-SHA256 of the key with a dedicated label, so the key cannot be recovered from it. The tokens of all keys
-in the keyring are valid, since Prometheus still has the old token during a key rotation.
+A client sends a token as ``Authorization: Bearer TOKEN``. There are two: one reads, as Prometheus does, and the write
+token may also change workers and reservations. Each is HKDF-SHA256 of the cluster key with a dedicated label, so
+neither the key nor the other token can be recovered from it. The tokens of all keys in the keyring are valid, since
+Prometheus still has the old token during a key rotation.
 
-On loopback every process of the host is allowed, but not a browser on behalf of a web site. Such a request has the site
-in ``Origin``. If the site's name was pointed at 127.0.0.1 (DNS rebinding), ``Host`` has that name.
+On loopback the node's own user and root need no token, since they can read its key, and anyone may scrape the metrics.
+But no browser may act on behalf of a web site. Such a request has the site in ``Origin``. If the site's name was
+pointed at 127.0.0.1 (DNS rebinding), ``Host`` has that name.
 
 No I/O, and no import of an HTTP library.
 """
@@ -25,10 +27,14 @@ OPEN_PATH = "/healthz"
 """The liveness path needs no token, because the supervisor that restarts a failed process has none."""
 READY_PATH = "/readyz"
 """Without a token, the readiness path returns only its status code: Kubernetes probes have no token."""
+METRICS_PATH = "/metrics"
 PAGE_PATHS: Final = {"/": "index.html"} | {
     f"/{name}": name for name in ("page.css", "page.js", "parts.js", "charts.js", "nodes.js")
 }
 """The web UI's static files need no token. They contain no cluster data, and prompt the user for the token."""
+READING_METHODS: Final = ("GET", "HEAD")
+QUERIES_PREFIX: Final = "/api/v1/"
+"""A POST below this only asks about a prompt. Any other request that is no GET counts as a change."""
 
 
 class Refusal(NamedTuple):
@@ -41,8 +47,14 @@ class Refusal(NamedTuple):
 
 @lru_cache(KEYS_DERIVED_MAX)
 def token(cluster_key: bytes) -> str:
-    """The token for the HTTP ports of a cluster: 64 hexadecimal digits."""
+    """The token that reads at the HTTP ports of a cluster: 64 hexadecimal digits."""
     return expand(cluster_key, "kvmesh http port 1 token").hex()
+
+
+@lru_cache(KEYS_DERIVED_MAX)
+def write_token(cluster_key: bytes) -> str:
+    """The token that also allows changes."""
+    return expand(cluster_key, "kvmesh http port 1 write token").hex()
 
 
 class Guard:
@@ -52,13 +64,30 @@ class Guard:
         self._keys = keys
         self._on_loopback = on_loopback
 
-    def refusal(self, path: str, headers: Mapping[str, str]) -> Refusal | None:
-        """Why a request is refused; None if it is allowed."""
-        if self._keys is not None and not self._on_loopback:
-            if path == OPEN_PATH or path in PAGE_PATHS:
-                return None
-            return self._check_token(headers.get("Authorization", ""))
+    def refusal(
+        self, method: str, path: str, headers: Mapping[str, str], is_owner: Callable[[], bool] = lambda: False
+    ) -> Refusal | None:
+        """Why a request is refused; None if it is allowed. `is_owner`: whether the node's user or root has sent it."""
+        if self._keys is None or self._on_loopback:
+            refusal = self._check_site(headers)
+            if refusal is not None or self._keys is None:
+                return refusal
 
+        is_change = method not in READING_METHODS and not path.startswith(QUERIES_PREFIX)
+        given = headers.get("Authorization", "")
+        if path == OPEN_PATH or path in PAGE_PATHS or self._has_token(given, write_token):
+            return None
+        if self._has_token(given, token):
+            return Refusal(f"this token changes nothing; {_how_to_get('--write-token')}", 403) if is_change else None
+        if self._on_loopback and (path == METRICS_PATH or is_owner()):
+            return None
+
+        how = _how_to_get("--write-token" if is_change else "--token")
+        return Refusal(
+            f"this needs the header 'Authorization: Bearer TOKEN'; {how}", 401, {"WWW-Authenticate": "Bearer"}
+        )
+
+    def _check_site(self, headers: Mapping[str, str]) -> Refusal | None:
         host = headers.get("Host")
         origin = headers.get("Origin")
         if self._on_loopback and host is not None and not is_loopback(host_of(f"//{host}")):
@@ -67,18 +96,17 @@ class Guard:
             return Refusal(f"cross-origin requests from {origin!r} are not allowed", 403)
         return None
 
-    def _check_token(self, given: str) -> Refusal | None:
+    def _has_token(self, authorization: str, derive: Callable[[bytes], str]) -> bool:
         assert self._keys is not None
-        scheme, _, secret = given.partition(" ")
+        scheme, _, secret = authorization.partition(" ")
         presented = secret.strip().encode(errors="surrogateescape")
-        if scheme.lower() == "bearer" and any(compare_digest(presented, token(key).encode()) for key in self._keys()):
-            return None
-
-        return Refusal(
-            "this needs the header 'Authorization: Bearer TOKEN'; `kvmesh keygen --token cluster.key` prints the token",
-            401,
-            {"WWW-Authenticate": "Bearer"},
+        return scheme.lower() == "bearer" and any(
+            compare_digest(presented, derive(key).encode()) for key in self._keys()
         )
+
+
+def _how_to_get(flag: str) -> str:
+    return f"`kvmesh keygen {flag} cluster.key` prints the one that this call needs"
 
 
 def host_of(url: str) -> str:

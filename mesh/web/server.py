@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, TypeVar, cast
@@ -23,6 +24,7 @@ from kvmesh.transport.limits import MIB
 from kvmesh.web.closing import close_server
 from kvmesh.web.guard import READY_PATH, Guard
 from kvmesh.web.malformed import new_protocol
+from kvmesh.web.peer_user import peer_user
 
 BODY_BYTES_MAX: Final = 8 * MIB
 """The size of a prompt of a million tokens, as JSON."""
@@ -98,7 +100,7 @@ def _guarded(guard: Guard) -> Middleware:
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
-        refusal = guard.refusal(request.path, request.headers)
+        refusal = guard.refusal(request.method, request.path, request.headers, lambda: _is_from_owner(request))
         if refusal is None:
             return await handler(request)
 
@@ -108,6 +110,13 @@ def _guarded(guard: Guard) -> Middleware:
         return error_response(*refusal)
 
     return check
+
+
+def _is_from_owner(request: web.Request) -> bool:
+    """Whether a request on loopback comes from a process of this user or of root."""
+    own = request.get_extra_info("sockname")
+    peer = request.get_extra_info("peername")
+    return bool(own and peer) and peer_user(own, peer) in (0, os.geteuid())
 
 
 @web.middleware

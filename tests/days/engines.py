@@ -6,6 +6,7 @@ import functools
 import itertools
 import sys
 import time
+import zlib
 from types import SimpleNamespace as Fields
 from typing import NamedTuple
 from unittest import mock
@@ -17,6 +18,7 @@ from kvmesh.protocol.prompt_tags import SGLANG_0_HEADER, VLLM_HEADER
 from tests.mesh.engines.sglang import scheduler as sglang_scheduler
 from tests.mesh.engines.sglang import support as sglang
 from tests.mesh.engines.vllm.configs import Layer, attention, cache_config_of, config_of
+from tests.mesh.engines.vllm.engine_core import EngineCore
 from tests.mesh.engines.vllm.interface import CONNECTOR, BlockPool
 from tests.mesh.engines.vllm.worker_hooks import after_forward, before_forward
 from tests.support.engine import StubEngine
@@ -83,10 +85,10 @@ class Engine(StubEngine):
 class _Adapter(NamedTuple):
     lora_name: str
     lora_path: str
-    load_inplace: bool = False
+    lora_int_id: int
 
 
-class Vllm(Engine):
+class Vllm(Engine, EngineCore):
     """It is the engine core too, which the connector finds on the call stack (``vllm/v1/engine/core.py``)."""
 
     model = "llama"
@@ -96,6 +98,7 @@ class Vllm(Engine):
     prefill_tokens_per_s = 14_000
 
     def connect(self, *, tp=2, tokens_max=4096, refuses=False, **settings):
+        EngineCore.__init__(self)
         self.is_paused = False
         blocks = tokens_max // BLOCK + 2
         spec = attention(block_size=BLOCK, head_size=2, num_kv_heads=1, max_tp_shards=tp)
@@ -132,18 +135,11 @@ class Vllm(Engine):
     def is_sleeping(self):
         return self.is_paused
 
-    def set_weight_version(self, weight_version):
-        """The connector wraps this."""
-
-    def collective_rpc(self, method):
-        """The connector wraps this."""
-
     def pause(self, is_paused):
         self.is_paused = is_paused
 
     def update_weights(self, version):
-        self.connector.reset_cache()
-        self.collective_rpc("update_weights")
+        self.collective_rpc("update_weights", 1 + zlib.crc32(version.encode()) % 1000)
         self.set_weight_version(version)
 
     def open_request(self, body=None, headers=None):
@@ -155,7 +151,8 @@ class Vllm(Engine):
             request_id=f"request-{next(_numbers)}", all_token_ids=tokens, num_tokens=len(tokens), num_output_tokens=0,
             num_prompt_tokens=len(tokens), num_computed_tokens=0, num_in_flight_tokens=0, num_preemptions=0,
             resumable=False, prompt_embeds=None, mm_features=None, sampling_params=None,
-            cache_salt=body.get("cache_salt"), lora_request=path and _Adapter(body["model"], str(path)),
+            cache_salt=body.get("cache_salt"), lora_request=path and _Adapter(body["model"], str(path), hash(path)),
+            _block_hasher=None,
             session_id=(headers or {}).get(VLLM_HEADER), kv_transfer_params={"kvmesh": body.get("hint")},
         )  # fmt: skip
         self.connector.on_new_request(request)

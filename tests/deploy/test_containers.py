@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvmesh.settings import AgentSettings, RouterSettings
+from kvmesh.user_key import user_key_path
 from tests.deploy.support import DEPLOY, ROOT, environment_of, settings_of, stages
 
 METADATA = "from setuptools import build_meta; build_meta.prepare_metadata_for_build_wheel('.')"
@@ -67,6 +68,10 @@ def test_compose_file_is_valid_and_consistent(monkeypatch: pytest.MonkeyPatch) -
     )
     assert isinstance(agent, AgentSettings)
     assert isinstance(router, RouterSettings)
+    with monkeypatch.context() as patch:  # both find the user's own key in one volume
+        patch.setenv("XDG_STATE_HOME", environment_of("image")["XDG_STATE_HOME"])
+        shared = set(services["agent"]["volumes"]) & set(services["router"]["volumes"])
+        assert [volume.partition(":")[2] for volume in shared] == [str(user_key_path().parent)]
     assert router.join == (f"{agent.bind}:{agent.gossip_port}",)
     assert (router.mesh_port, router.gossip_port, router.http_port) == (0, 0, "off")  # the agent uses the default ports
     engines = [service for name, service in services.items() if name.startswith("engine")]

@@ -154,7 +154,7 @@ def test_invalid_port_error_shows_range(text: str):
         ),
         ({"profile": "moon"}, "--profile 'moon': use one of lan, wan, local"),
         ({"label": "\N{EURO SIGN}" * 86}, "--label: use at most 255 bytes"),
-        ({"bulk": "clear"}, "--bulk clear needs --key-file"),
+        ({"bulk": "clear", "insecure": True}, "--bulk clear needs --key-file"),
         ({"bulk": "open"}, "--bulk 'open': use one of sealed, clear"),
         ({"label": "a", "membership": "static"}, "--label needs gossip, which --membership static turns off"),
         ({"advertise": "10.0.0.5", "membership": "static"}, "--advertise needs gossip"),

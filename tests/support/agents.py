@@ -102,7 +102,9 @@ class LocalAgents:
         return self._enter(name, open_controller(settings, self._opens(name)))
 
     def _opens(self, name: str) -> OpenTransport:
-        async def open_transport(_host: str, _port: int, source: ChunkSource | None, handler: CallHandler) -> Transport:
+        async def open_transport(
+            _host: str, _port: int, source: ChunkSource | None, handler: CallHandler, **_: Any
+        ) -> Transport:
             return self.network.open(name, source, handler)
 
         return open_transport

@@ -151,7 +151,7 @@ async def controller_of(stubs: StubAgents) -> AsyncIterator[MeshProcess]:
     network = MemoryNetwork()
     hosts = itertools.count()
 
-    async def opens(_host: str, _port: int, source: ChunkSource | None, handler: CallHandler) -> Transport:
+    async def opens(_host: str, _port: int, source: ChunkSource | None, handler: CallHandler, **_: object) -> Transport:
         return network.open(f"host{next(hosts)}", source, handler)
 
     join = tuple(await stubs.open(opens))

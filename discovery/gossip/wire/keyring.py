@@ -32,6 +32,7 @@ from kvmesh.discovery.text import decode_text
 from kvmesh.transport.access import READER_PREFIX
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import KIB
+from kvmesh.transport.redaction import redacted_value
 
 KEY_FILE_BYTES_MAX: Final = 16 * KIB
 
@@ -134,9 +135,12 @@ class Keyring:
         self._set(tuple(other for other in self._keys if other != key))
 
     @classmethod
-    def load(cls, path: str | os.PathLike[str]) -> Keyring:
-        """Load a key file. Raises `SettingsError` if others can read it, or if it contains anything but keys."""
-        text = read_private(Path(path))
+    def load(cls, path: str | os.PathLike[str], *, must_be_own: bool = False) -> Keyring:
+        """Load a key file. Raises `SettingsError` if others can read it, or if it contains anything but keys.
+
+        `must_be_own`: nobody has named the file, so another user may have put it there.
+        """
+        text = read_private(Path(path), must_be_own=must_be_own)
         keys = []
         for number, line in enumerate(text.splitlines(), 1):
             if not line.strip() or line.lstrip().startswith("#"):
@@ -161,13 +165,16 @@ class Keyring:
             raise error_type(f"cannot write the cluster key file: {error}") from None
 
 
-def read_private(path: Path) -> str:
+def read_private(path: Path, *, must_be_own: bool = False) -> str:
     """Read a file that others must not be able to read. Checks the open file, not the path, to avoid a race."""
+    own_flags = os.O_NOFOLLOW | os.O_NONBLOCK if must_be_own else 0
     try:
-        with path.open("rb") as file:
+        with open(path, "rb", opener=lambda name, flags: os.open(name, flags | own_flags)) as file:
             status = os.fstat(file.fileno())
             if not stat.S_ISREG(status.st_mode):
                 raise SettingsError(f"{path} is not a file")
+            if must_be_own and status.st_uid != os.geteuid():
+                raise SettingsError(f"{path} belongs to another user")
 
             is_provided_by_root = status.st_uid == 0 and os.geteuid() != 0
             forbidden_mode = 0o037 if is_provided_by_root else 0o077
@@ -176,6 +183,8 @@ def read_private(path: Path) -> str:
             data = file.read(KEY_FILE_BYTES_MAX + 1)
     except OSError as error:
         reason = error.strerror or error
+        if redacted_value(str(path)) != str(path):
+            raise SettingsError("--key-file takes the name of a file, not the secret itself") from None
         raise SettingsError(f"--key-file {path}: {reason}; `kvmesh keygen {path}` makes one") from None
 
     if len(data) > KEY_FILE_BYTES_MAX:

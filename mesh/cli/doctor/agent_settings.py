@@ -15,6 +15,7 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint
 from kvmesh.node.addresses import bind_address
 from kvmesh.settings import GOSSIP_PORT_DEFAULT, AgentSettings, has_slots, parse_address, parse_disk
 from kvmesh.transport.errors import CallerError, SettingsError, UnreachableError
+from kvmesh.user_key import user_key_for
 
 SEEDS_PROBED_MAX: Final = 3
 
@@ -28,6 +29,8 @@ def check_settings(settings: AgentSettings, *, agent_runs: bool) -> Iterator[Fin
         if settings.key_file is not None:
             keyring = Keyring.load(settings.key_file)
             yield Finding("cluster key", "ok", f"{settings.key_file}: {key_fingerprint(keyring.primary)}")
+        elif not settings.insecure:
+            keyring = user_key_for(host)
     except SettingsError as error:
         yield Finding("cluster key", "problem", str(error))
         return

@@ -11,7 +11,7 @@ import pytest
 from kvmesh.discovery.gossip.keys import KeysResult, NodeKeys
 from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint, key_from_text, key_to_text
 from kvmesh.queries.node_commands import keys_document
-from kvmesh.web.guard import token
+from kvmesh.web.guard import token, write_token
 from tests.mesh.cli.fakes import Cli, FakeClusterClient
 
 OLD, NEW = b"o" * 32, b"n" * 32
@@ -61,6 +61,7 @@ def test_keygen_token_flag_outputs_the_token_derived_from_the_primary_key(cli: C
     assert json.loads(cli("keygen", "--token", path, "--json").out) == {"token": token(OLD)}
     assert cli("keygen", "--token", path, other).out == f"wrote the token to {other}\n"
     assert other.read_text() == f"{token(OLD)}\n"
+    assert cli("keygen", "--write-token", path).out == f"{write_token(OLD)}\n" != f"{token(OLD)}\n"
     assert "one at a time" in cli("keygen", "--token", path, "--reader", path).err
 
 

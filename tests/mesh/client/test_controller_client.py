@@ -20,14 +20,22 @@ from tests.support.ports import free_port
 
 
 @contextmanager
-def controller(state: Path, key_file: Path | None = None, mesh_port: int = 0) -> Iterator[str]:
+def controller(
+    state: Path, key_file: Path | None = None, mesh_port: int = 0, *, insecure: bool = False
+) -> Iterator[str]:
     """Run a controller over ZeroMQ on a thread of its own, and yield its address."""
     loop, address, stop = asyncio.new_event_loop(), list[str](), asyncio.Event()
     ready = threading.Event()
 
     async def run() -> None:
         settings = ControllerSettings(
-            name="c", mesh_port=mesh_port, gossip_port=0, http_port="off", state_dir=state, key_file=key_file
+            name="c",
+            mesh_port=mesh_port,
+            gossip_port=0,
+            http_port="off",
+            state_dir=state,
+            key_file=key_file,
+            insecure=insecure,
         )
         async with open_controller(settings) as node:
             address.append(node.transport.address)
@@ -124,7 +132,7 @@ def test_key_file_for_keyless_controller_gives_an_error_advising_to_omit_it(tmp_
     key = tmp_path / "cluster.key"
     Keyring([generate_key()]).save(key)
     with (
-        controller(tmp_path) as address,
+        controller(tmp_path, insecure=True) as address,
         controller_client.open_cluster_client(controller=address, key_file=key) as seen,
         pytest.raises(AgentUnavailableError, match=f"^{address} has no cluster key: omit --key-file"),
     ):

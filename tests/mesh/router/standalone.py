@@ -24,7 +24,9 @@ async def router(*backends: str, port: int = 0, **more: Any) -> AsyncIterator[st
     """Run a router without agents in front of `backends`, and yield its URL."""
     network = MemoryNetwork()
 
-    async def open_transport(_host: str, _port: int, source: ChunkSource | None, handler: CallHandler) -> Transport:
+    async def open_transport(
+        _host: str, _port: int, source: ChunkSource | None, handler: CallHandler, **_: object
+    ) -> Transport:
         return network.open("r", source, handler)
 
     settings = RouterSettings("r", mesh_port=0, membership="static", port=port, backends=backends, **more)

@@ -12,13 +12,13 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from kvmesh.discovery.gossip.wire.keyring import generate_key, key_to_text
+from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key, key_to_text
 from kvmesh.node.agent import open_agent
 from kvmesh.node.controller import open_controller
 from kvmesh.settings import AgentSettings, ControllerSettings
 from kvmesh.transport.errors import SettingsError
 from kvmesh.web import port, server
-from kvmesh.web.guard import Guard, token
+from kvmesh.web.guard import Guard, token, write_token
 from kvmesh.web.health import Health
 
 KEYS = [generate_key(), generate_key()]
@@ -46,7 +46,7 @@ def test_loopback_port_refuses_cross_origin_and_rebinding_requests(
     path: str, headers: dict[str, str], status: int | None
 ) -> None:
     for keys in (None, lambda: KEYS):
-        refusal = Guard(keys, on_loopback=True).refusal(path, headers)
+        refusal = Guard(keys, on_loopback=True).refusal("GET", path, headers, lambda: True)
         assert (refusal and refusal.status) == status
 
 
@@ -55,7 +55,7 @@ def test_non_loopback_server_accepts_the_bearer_token_of_any_cluster_key() -> No
     guard = Guard(lambda: ring, on_loopback=False)
 
     def status(authorization: str) -> int | None:
-        refusal = guard.refusal("/readyz", {"Host": "node1:7952", "Authorization": authorization})
+        refusal = guard.refusal("GET", "/readyz", {"Host": "node1:7952", "Authorization": authorization})
         return refusal and refusal.status
 
     first, second = (f"Bearer {token(key)}" for key in KEYS)
@@ -66,14 +66,14 @@ def test_non_loopback_server_accepts_the_bearer_token_of_any_cluster_key() -> No
     assert (status(first), status(second)) == (401, None)
     for wrong in ("", "Bearer", "Bearer ", second[:-1], second.replace("Bearer", "Basic"), "Bearer \udcff", "Bearer é"):
         assert status(wrong) == 401
-    assert guard.refusal("/readyz", {}) is not None
-    assert guard.refusal("/healthz", {}) is None
+    assert guard.refusal("GET", "/readyz", {}) is not None
+    assert guard.refusal("GET", "/healthz", {}) is None
 
 
 def test_keyless_non_loopback_server_refuses_only_cross_origin_requests() -> None:
     guard = Guard(None, on_loopback=False)
-    assert guard.refusal("/readyz", {"Host": "node1:7952"}) is None
-    assert guard.refusal("/readyz", {"Host": "node1:7952", "Origin": "http://kvmesh.example"}) is not None
+    assert guard.refusal("GET", "/readyz", {"Host": "node1:7952"}) is None
+    assert guard.refusal("GET", "/readyz", {"Host": "node1:7952", "Origin": "http://kvmesh.example"}) is not None
 
 
 class FakeDiscovery:
@@ -238,6 +238,44 @@ def test_agent_and_controller_serve_http(tmp_path: Path) -> None:
                 assert (await said(client, "GET", f"{beyond}/readyz", headers=headers))[0] == 200
             agent.listener.fault = "the agent's socket was removed"
             assert await said(client, "GET", f"{own}/healthz") == (503, {"error": agent.listener.fault})
+
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize("bind", ["0.0.0.0", "127.0.0.1"])
+def test_token_of_prometheus_changes_nothing(tmp_path: Path, bind: str) -> None:
+    Keyring(KEYS).save(tmp_path / "cluster.key")
+    places = {"mesh_port": 0, "gossip_port": 0, "http_port": 0, "state_dir": tmp_path}
+    settings = ControllerSettings("c", bind=bind, advertise="127.0.0.1", key_file=tmp_path / "cluster.key", **places)
+    selection = {"model_name": "chat", "token_ids": [1, 2, 3], "selection_id": "1"}
+    changes = [
+        ("POST", "/workers", {"worker_id": 1, "model_name": "chat", "endpoint": "http://127.0.0.1:1"}),
+        ("PATCH", "/workers/1", {}),
+        ("POST", "/select", selection),
+        ("POST", "/reservations", {"selection_id": "1"}),
+        ("POST", "/reservations/1/prefill_complete", {}),
+        ("DELETE", "/reservations/1", {}),
+        ("POST", "/select_and_reserve", selection),
+        ("DELETE", "/workers/1", {}),
+    ]
+    reading, writing = ({"Authorization": f"Bearer {derive(KEYS[1])}"} for derive in (token, write_token))
+
+    async def scene() -> None:
+        async with (
+            open_controller(settings) as controller,
+            aiohttp.ClientSession(f"http://{controller.http_address}") as client,
+        ):
+            for method, path, body in changes:
+                before = await said(client, "GET", "/workers", headers=reading)
+                status, document = await said(client, method, path, json=body, headers=reading)
+                assert (status, "--write-token" in document["error"]) == (403, True)
+                assert await said(client, "GET", "/workers", headers=writing) == before
+
+                assert (await said(client, method, path, json=body, headers=writing))[0] in (200, 201)
+
+            async with client.get("/metrics", headers=reading) as response:
+                assert response.status == 200
+            assert (await said(client, "POST", "/api/v1/locate", json={"token_ids": [1]}, headers=reading))[0] == 404
 
     asyncio.run(scene())
 
