@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import sys
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any, Final
@@ -42,9 +43,13 @@ def restrict_requests() -> None:
 
     name_media()
     wrap("vllm.v1.engine.async_llm:AsyncLLM", "notify_kv_transfer_request_rejected", _notify_of_rejection)
-    wrap("vllm.v1.worker.gpu.model_states.default", "get_transferred_mrope_position_delta", _position_delta)
     wrap("vllm.renderers.online_renderer", "_has_prompt_token_id_reuse_connector", _reuses_token_ids)
     wrap("vllm.v1.engine.input_processor:InputProcessor", "process_inputs", _refuse_handover_without_media)
+
+    # The GPU worker imports this function by name. Its module stays out of processes that do not need it.
+    wrap("vllm.distributed.kv_transfer.kv_connector.utils", "get_transferred_mrope_position_delta", _position_delta)
+    if "vllm.v1.worker.gpu.model_states.default" in sys.modules:
+        wrap("vllm.v1.worker.gpu.model_states.default", "get_transferred_mrope_position_delta", _position_delta)
 
 
 def check_plugin(config: Any) -> None:
