@@ -454,6 +454,8 @@ def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
         )
         for _ in range(3)
     ]
+    for engine in engines[::2]:
+        engine.loads_after_failure = True
     fake_mesh.fault_rate = rng.choice((0.0, 0.3)) / max(len(engine.workers) for engine in engines)
     asked: list[tuple[SimulatedVllm, Request]] = []
     for number in range(30):
