@@ -13,6 +13,7 @@ vLLM makes one connector in its scheduler and one in each worker. Each subpackag
     encoder/            `MeshEncoderConnector`, for the encoder outputs of images, audio and video
     plugin.py           the entry point that vLLM calls in each process, before it builds its configuration
     client_inputs.py    keeps vLLM from accepting more from clients than without a connector
+    media.py            identifies media alike on all nodes, and marks the names that clients choose
 
     messages.py         what the two sides exchange
     metadata.py         wraps these messages in vLLM's types

@@ -39,7 +39,7 @@ def watch_configs() -> None:
 @functools.cache
 def restrict_requests() -> None:
     """Patch the functions that handle requests, in a process whose engine has one of kvmesh's connectors."""
-    from kvmesh.engines.vllm.encoder.media import name_media  # not at the top: every vLLM imports this module
+    from kvmesh.engines.vllm.media import name_media  # not at the top: every vLLM imports this module
 
     name_media()
     wrap("vllm.v1.engine.async_llm:AsyncLLM", "notify_kv_transfer_request_rejected", _notify_of_rejection)

@@ -30,8 +30,8 @@ from kvmesh.engines.foreign_code import class_code, code_fingerprint, model_code
 from kvmesh.engines.gpu_type import compute_capability
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import kinds
-from kvmesh.engines.vllm.encoder.media import NAMED_BY_CLIENT
 from kvmesh.engines.vllm.kinds import LayerKind
+from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
 from kvmesh.engines.vllm.model_files import loaded_weights, model_folder
 from kvmesh.engines.weights import config_fingerprint, processor_fingerprint

@@ -4,5 +4,4 @@ Its modules:
 
     connector.py    `MeshEncoderConnector`: vLLM's hooks, in the scheduler and in each worker
     outputs.py      looks up, loads and saves the outputs
-    media.py        identifies media alike on all nodes, and marks clients' names; runs in vLLM's API server
 """

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 import torch
 
 from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm.encoder.media import NAMED_BY_CLIENT
+from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
 from kvmesh.keys.namespace import Namespace, TensorSpec, salted
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import GIB

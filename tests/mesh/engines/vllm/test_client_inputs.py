@@ -21,7 +21,7 @@ if True:  # these imports need vLLM, so they follow the skip
     from vllm.sampling_params import SamplingParams
 
     from kvmesh.engines.vllm import identity
-    from kvmesh.engines.vllm.encoder.media import NAMED_BY_CLIENT
+    from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
 
 RELEASE = tuple(map(int, vllm.__version__.split(".")[:2]))
 VISION_MODEL = {

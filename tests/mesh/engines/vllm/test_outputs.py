@@ -15,8 +15,8 @@ import torch
 
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm.encoder import outputs
-from kvmesh.engines.vllm.encoder.media import NAMED_BY_CLIENT
 from kvmesh.engines.vllm.encoder.outputs import EncoderOutputs, Medium, OutputLookups
+from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
 from kvmesh.fetch.rates import RATE_WINDOW_S_LONG
 from tests.support.agents import LocalAgents
 from tests.support.proxied_agents import ProxiedAgents
