@@ -40,6 +40,7 @@ class Head(msgspec.Struct):
     top_logprobs: Any = 0
     return_logprob: Any = None
     logprob_start_len: Any = None
+    routed_experts_prompt_start: Any = None
     use_beam_search: Any = None
     background: Any = None
     previous_response_id: Any = None
@@ -129,6 +130,7 @@ def with_head(request: InferenceRequest, head: Head, path: str) -> InferenceRequ
         is_stream=head.stream is True,
         has_transfer_params=len(head.kv_transfer_params) > 0,
         cached_tokens_max=head.cached_tokens_max(path),
+        experts_start=count_in(head.routed_experts_prompt_start),
     )
     if isinstance(head.previous_response_id, str):
         return request._replace(response_id=head.previous_response_id[:ID_CHARS_MAX])

@@ -67,6 +67,8 @@ class InferenceRequest(NamedTuple):
     """The request's name for the model, if no engine lists it and `model` was left empty."""
     cached_tokens_max: int | None = None
     """The engine computes the tokens from here on, since their log probabilities are requested."""
+    experts_start: int = 0
+    """An engine that returns routed experts loads only the tokens before this one."""
     is_undecodable: bool = False
     """The body may name a model, but the router cannot read it."""
     has_unknown_key: bool = False
@@ -166,14 +168,16 @@ def with_set(
 
 def _keys_in(space: Namespace, request: InferenceRequest) -> Sequence[bytes]:
     """The keys of a request in `space`, which has the request's salt."""
+    keys: Sequence[bytes]
     if request.tokens is not None:
         keys = salted_chain(space, request.tokens, request.salt)
-        return keys if request.cached_tokens_max is None else keys[: request.cached_tokens_max // space.chunk_tokens]
-    if request.history is None or request.history.keyed is None:
+    elif request.history is not None and request.history.keyed is not None:
+        packed = request.history.keyed.chains.get(space.id_bytes, b"")
+        keys = unpack_keys(packed[: request.history.shared_tokens // space.chunk_tokens * KEY_BYTES])
+    else:
         return ()
 
-    packed = request.history.keyed.chains.get(space.id_bytes, b"")
-    return unpack_keys(packed[: request.history.shared_tokens // space.chunk_tokens * KEY_BYTES])
+    return keys if request.cached_tokens_max is None else keys[: request.cached_tokens_max // space.chunk_tokens]
 
 
 def _chains(
