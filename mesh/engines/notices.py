@@ -14,6 +14,8 @@ import msgspec
 from kvmesh.protocol.engine_report import PRIVATE, REFUSAL, REPORT_BYTES_MAX, EngineReport, Notice
 
 TEXT_CHARS_MAX: Final = 300
+TOPICS_MAX: Final = 64
+"""Beyond this many notices the oldest warning is dropped: each LoRA adapter may have one."""
 SPARE_BYTES: Final = 128
 """Left in a report for the fields that `Mesh.tell_load` fills in."""
 NO_REMEDY: Final = "kvmesh does not support this; change it, or start the engine without the connector"
@@ -47,8 +49,12 @@ class Notices:
 
     def end_private(self) -> None:
         """The engine shares with others again."""
+        self.end(PRIVATE)
+
+    def end(self, topic: str) -> None:
+        """The notice with this topic, if any, no longer holds."""
         with self._lock:
-            self._by_topic.pop(PRIVATE, None)
+            self._by_topic.pop(topic, None)
 
     def add_to(self, report: EngineReport) -> EngineReport:
         """A copy of `report` with as many notices as fit, the gravest first."""
@@ -65,6 +71,8 @@ class Notices:
         with self._lock:
             is_new = self._by_topic.get(topic) != notice
             self._by_topic[topic] = notice
+            if len(self._by_topic) > TOPICS_MAX:
+                del self._by_topic[next(topic for topic, old in self._by_topic.items() if not old.kind)]
 
         if is_new:
             self.log.warning("%s: %s", notice.reason, notice.remedy)

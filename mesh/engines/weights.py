@@ -22,6 +22,7 @@ from typing import Any, BinaryIO, Generic, TypeVar
 import xxhash
 
 from kvmesh.engines.digest_cache import cached_digest
+from kvmesh.engines.loaded_files import FilesChangedError
 from kvmesh.engines.notices import Notices
 from kvmesh.transport.errors import UnsupportedModelError
 from kvmesh.transport.file_status import exists, is_file, matching
@@ -32,6 +33,7 @@ WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 """The suffixes of weight files."""
 _NOT_WEIGHTS = ("training_args.bin", "optimizer.pt", "scheduler.pt", "tokenizer.bin")
 MISTRAL_FILES = "consolidated*.safetensors"
+_ADAPTER_CONFIG = "adapter_config.json"
 _PATTERNS = {
     "mistral": MISTRAL_FILES,
     "npcache": "*.bin",
@@ -83,10 +85,11 @@ class RevisionReader(Generic[T]):
         except Exception as error:  # noqa: BLE001 - the exception type depends on the model's source
             # Use a random revision: no other engine is known to have the same weights.
             self.value = self._unnamed(f"unknown {uuid.uuid4().hex}")
+            remedy = f'set "revision" in {self._config}, to the same value on all nodes'
             self._notices.warn(
                 f"kvmesh cannot identify the weights ({error}), so it shares this engine's KV cache with no other "
                 "engine",
-                f'set "revision" in {self._config}, to the same value on all nodes',
+                "restart the engine" if isinstance(error, FilesChangedError) else remedy,
             )
 
 
@@ -148,9 +151,14 @@ def _hugging_face_files(path: Path) -> list[Path]:
 def processor_fingerprint(path: Path) -> str:
     """A hash (16 hex digits) of the image and audio processor configs in a model's folder. Raises `OSError`."""
     digest = hashlib.blake2b(digest_size=8, person=b"kvmesh-processor")
-    for file in sorted(matching(path, "*processor_config.json")):
+    for file in processor_files(path):
         digest.update(f"{file.name} {_file_digest(file)}\n".encode())
     return digest.hexdigest()
+
+
+def processor_files(path: Path) -> list[Path]:
+    """The files of `processor_fingerprint`."""
+    return sorted(matching(path, "*processor_config.json"))
 
 
 def adapter_fingerprint(path: Path) -> str:
@@ -158,14 +166,19 @@ def adapter_fingerprint(path: Path) -> str:
 
     Raises `OSError`, and `ValueError` if the configuration is not JSON.
     """
-    config = json.loads((path / "adapter_config.json").read_text())
+    config = json.loads((path / _ADAPTER_CONFIG).read_text())
     return f"{weights_fingerprint(path)}-{config_fingerprint(config)}"
+
+
+def adapter_files(path: Path) -> list[Path]:
+    """The files of `adapter_fingerprint`. Raises `OSError`."""
+    return [path / _ADAPTER_CONFIG, *weight_files(path)]
 
 
 def files_version(path: Path) -> tuple[Any, ...]:
     """A value that changes when a file in the folder `path` is replaced or written. Reads no file."""
     statuses = sorted((file.name, file.stat()) for file in path.iterdir())
-    return tuple((name, status.st_ino, status.st_size, status.st_mtime_ns) for name, status in statuses)
+    return tuple((name, status.st_ino, status.st_size, status.st_ctime_ns) for name, status in statuses)
 
 
 def local_model_path(name: str, revision: str | None = None, cache: str | None = None) -> Path:

@@ -23,7 +23,6 @@ SETTINGS = {
     "tenant": "t",
     "chunk_tokens": 256,
     "deadline_s": 1.5,
-    "fixed_weights": True,
     "training_run": "run",
     "engine_url": "http://127.0.0.1:9",
     "tails": False,
@@ -102,13 +101,15 @@ def import_from_engine(engine, name):
 
 def connect_vllm(config):
     transfer = SimpleNamespace(kv_connector_extra_config=config)
-    import_from_engine("vllm", "MeshConnector")(SimpleNamespace(kv_transfer_config=transfer), "worker", None)
+    engine = SimpleNamespace(kv_transfer_config=transfer, model_config=None)
+    import_from_engine("vllm", "MeshConnector")(engine, "worker", None)
 
 
 def connect_encoder(config):
     transfer = SimpleNamespace(ec_connector_extra_config=config)
     worker = ANYTHING  # the stub of vLLM's connector role enum returns this mock for every member
-    import_from_engine("vllm", "MeshEncoderConnector")(mock.MagicMock(ec_transfer_config=transfer), worker)
+    engine = mock.MagicMock(ec_transfer_config=transfer, **{"model_config.multimodal_config": None})
+    import_from_engine("vllm", "MeshEncoderConnector")(engine, worker)
 
 
 def connect_sglang(config):

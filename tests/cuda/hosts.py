@@ -128,7 +128,7 @@ class CudaHosts(contextlib.ExitStack):
 
     def engine(self, agent, model, *flags, is_emulated, **more_variables):
         """Start an engine that loads every hit, however fast it prefills."""
-        connector = transfer_config({"revision": "1", "deadline_s": 30, "fixed_weights": True})
+        connector = transfer_config({"revision": "1", "deadline_s": 30})
         arguments = [model, "--enable-prompt-tokens-details", "--kv-transfer-config", json.dumps(connector), *flags]
         return self.serve(agent, arguments, is_emulated=is_emulated, **more_variables)
 

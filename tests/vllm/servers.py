@@ -10,6 +10,7 @@ The servers use the Python interpreter in the environment variable ``KVMESH_VLLM
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -18,7 +19,7 @@ import subprocess
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
@@ -97,6 +98,10 @@ class Server:
 
     def ask(self, prompt: Sequence[int], max_tokens: int = 48, **more: Any) -> Answer:
         """Request the greedy completion of a prompt of token IDs. `more` has extra fields for the request body."""
+        return self.begin(prompt, max_tokens, **more)()
+
+    def begin(self, prompt: Sequence[int], max_tokens: int = 48, **more: Any) -> Callable[[], Answer]:
+        """Like `ask`, but returns when the server has accepted the request. The result waits for the answer."""
         document = {
             "prompt": list(prompt),
             "max_tokens": max_tokens,
@@ -108,10 +113,13 @@ class Server:
             **more,
         }
         start = time.monotonic()
+        return functools.partial(self._read_answer, self.post("/v1/completions", document), start)
+
+    def _read_answer(self, response: Any, start: float) -> Answer:
         tokens: list[int] = []
         logprobs: list[float] = []
         first_s, cached, finish = 0.0, 0, ""
-        with self.post("/v1/completions", document) as response:
+        with response:
             for line in response:
                 if not line.startswith(b"data: {"):
                     continue

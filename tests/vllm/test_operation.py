@@ -105,12 +105,18 @@ def test_long_pause_during_a_response_is_no_stall(fleet):
 
 
 @pytest.mark.changes_servers(1)  # a keeps the warning
-def test_external_reset_is_a_warning_that_names_fixed_weights(fleet):
-    fleet.a.post("/reset_prefix_cache?reset_external=true").close()
+def test_external_reset_is_no_problem_and_an_update_is_a_warning(fleet):
+    def ask_after(path, document=None):
+        fleet.a.post(path, document).close()
+        fleet.a.ask([1, 2, 3], 1)
 
+    ask_after("/reset_prefix_cache?reset_external=true")
+    assert "shares no KV cache" not in fleet.a.log
+
+    ask_after("/collective_rpc", {"method": "reset_weights"})
     wait_until(lambda: causes(fleet) == ["connector_warning"], 10, "it is reported")
-    assert "fixed_weights" in fleet.mesh.problems()[-1]["remedy"]
-    assert fleet.a.log.count("fixed_weights") == 1
+    assert "training_run" in fleet.mesh.problems()[-1]["remedy"]
+    assert fleet.a.log.count("the weights were updated") == 1
 
 
 @pytest.mark.changes_servers(2)  # stops them

@@ -25,6 +25,9 @@ vLLM makes one connector in its scheduler and one in each worker. Each subpackag
     identity.py         what a cache's bytes depend on, and the connector's settings
     kinds.py            the kinds of layers, and which tokens a prefix hit needs of each
     sharding.py         a worker's namespace, and its heads in the chunks of other tensor-parallel sizes
+    model_files.py      the files from which vLLM loads a model, and whether they change meanwhile
+    engine_weights.py   what the scheduler side knows of the weights and LoRA adapters
+    weight_watch.py     notices that the weights may have changed, and has the workers look
     weight_updates.py   names weights that were updated while the engine runs
 
 Only the two connectors, metadata.py, stats.py and scheduler/kv_events.py import vLLM at their top. The other modules

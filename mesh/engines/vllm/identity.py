@@ -26,14 +26,14 @@ from urllib.parse import urlsplit
 import torch
 
 from kvmesh.engines import format_variables
-from kvmesh.engines.foreign_code import class_code, code_fingerprint, model_code, package_code
+from kvmesh.engines.foreign_code import class_code, code_fingerprint
 from kvmesh.engines.gpu_type import compute_capability
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import kinds
 from kvmesh.engines.vllm.kinds import LayerKind
 from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
-from kvmesh.engines.vllm.model_files import loaded_weights, model_folder
+from kvmesh.engines.vllm.model_files import NO_DRAFT_LAYERS, foreign_code, loaded_weights, model_folder
 from kvmesh.engines.weights import config_fingerprint, processor_fingerprint
 from kvmesh.keys.namespace import DTYPE_BYTES
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
@@ -42,8 +42,6 @@ from kvmesh.settings import parse_url
 from kvmesh.transport.errors import UnsupportedModelError
 
 _THIS_ENGINE = secrets.token_hex(16)
-_NO_DRAFT_LAYERS = ("ngram", "ngram_gpu", "suffix")
-"""The speculative decoding methods that have no layers, and so no KV cache."""
 _NO_EXPERTS_AFTER_LOADS = ("0.32.", "0.33.", "0.34.")
 """With routed experts, the first of these releases raises in its worker after a load, and the others discard hits."""
 _FP8_PER_TENSOR = 1
@@ -355,7 +353,7 @@ def model_revision(config: Any, revision: str | None = None) -> str:
     weights = revision or loaded_weights(model, config.load_config)
 
     speculative = getattr(config, "speculative_config", None)
-    if speculative is not None and speculative.method not in _NO_DRAFT_LAYERS:  # the draft's layers are cached, too
+    if speculative is not None and speculative.method not in NO_DRAFT_LAYERS:  # the draft's layers are cached, too
         inputs["draft"] = [speculative.method, _draft(config, speculative, revision)]
 
     media = getattr(model, "multimodal_config", None)
@@ -363,7 +361,7 @@ def model_revision(config: Any, revision: str | None = None) -> str:
         inputs |= _media_inputs(config, media)
 
     if revision is None:
-        code = code_fingerprint(_foreign_code(model, model_folder(model, config.load_config)))
+        code = code_fingerprint(foreign_code(model, model_folder(model, config.load_config)))
         if code:
             inputs["code"] = code
     return f"{weights}-{config_fingerprint(inputs)}"
@@ -409,16 +407,6 @@ def _media_inputs(config: Any, media: Any) -> dict[str, Any]:
     return inputs
 
 
-def _foreign_code(model: Any, folder: Path) -> set[Path]:
-    """The model's source files outside vLLM: its remote code, and a plugin package that has registered the model."""
-    files = model_code(folder, model.code_revision) if model.trust_remote_code else set()
-    entry = model.registry.models.get(model.architecture)
-    if entry is not None:
-        module = entry.module_name if hasattr(entry, "module_name") else entry.model_cls.__module__
-        files |= package_code(module, "vllm")
-    return files
-
-
 def _draft(config: Any, speculative: Any, revision: str | None) -> Any:
     """The configuration and weights that a draft model's KV cache depends on."""
     draft = getattr(speculative, "draft_model_config", None)
@@ -458,7 +446,6 @@ def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
     types = {
         "chunk_tokens": int,
         "checkpoint_tokens": int,
-        "fixed_weights": bool,
         "training_run": str,
         "engine_url": str,
         "engine_ports": int,
@@ -467,8 +454,6 @@ def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
     }
     checked = check_settings(extra, COMMON | types, where)
 
-    if checked.get("fixed_weights") and checked.get("training_run"):
-        raise ValueError(f"{where}: 'training_run' is for weights that change: remove it or 'fixed_weights'")
     if checked.get("checkpoint_tokens", 1) < 1:
         raise ValueError(f"{where}: 'checkpoint_tokens' must be 1 or more; without it, the model's sizes decide")
     if checked.get("role", "both") not in ROLES:

@@ -1,4 +1,4 @@
-"""Everything that patches vLLM, or reads or changes its private state.
+"""How the connectors patch vLLM, and read or change its private state. `client_inputs` and `media` do so too.
 
 vLLM's connector API offers none of this. ``make test-releases`` checks the names in each supported release. This module
 reads vLLM's objects and imports none of them at its top, so that tests can replace them.
@@ -6,7 +6,11 @@ reads vLLM's objects and imports none of them at its top, so that tests can repl
 | kvmesh uses | to | if a release changes it |
 |---|---|---|
 | `preprocess_add_request`, wrapped | look up and prefetch during a step | both start a step later |
-| `set_weight_version`, `collective_rpc`, wrapped | notice weight updates | only a cache reset is noticed |
+| the engine core's RPCs and resets, wrapped | notice weight updates | the log says that nothing is shared |
+| the workers' parameters (`worker.weights`) | see what an update has changed | any reset or RPC ends sharing |
+| `_load_adapter`, wrapped (`worker.adapters`) | know each adapter's weights | the log says that nothing is shared |
+| `Executor.__init__`, wrapped (`model_files`) | note files before their load | a `chmod` at the start ends sharing |
+| a request's `_block_hasher`, wrapped | keep adapters' versions apart | the log says that nothing is shared |
 | the engine core's `is_running` | tell routers of a shutdown | routers notice by refused requests |
 | the engine core's `is_sleeping` | tell a pause from a stall | `doctor` takes a pause for a stall |
 | the GPU worker's memory sizes | pin within what vLLM leaves | a tenth of the GPU stays free |
@@ -148,38 +152,32 @@ def watch_arrivals(on_arrival: Callable[[Any], None]) -> None:
     engine.preprocess_add_request = preprocess_add_request
 
 
-def watch_weights(on_version: Callable[[str], None], on_worker_call: Callable[[Any], None]) -> bool:
-    """Patch the calling engine core to call `on_version` with each new weight version, and `on_worker_call` with the
-    method of each RPC to its workers. Returns False if no engine core is on the call stack."""
-    engine = calling_engine()
-    if engine is None:
-        return False
+def call_after(engine: Any, method: str, then: Callable[..., None]) -> None:
+    """Patch an engine core's `method` to call `then` with the same arguments, also after a failure."""
+    original = getattr(engine, method)
 
-    set_version = engine.set_weight_version
-    call_workers = engine.collective_rpc
+    @functools.wraps(original)  # vLLM converts the arguments by their annotations
+    def watched(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return original(*args, **kwargs)
+        finally:
+            then(*args, **kwargs)
 
-    @functools.wraps(set_version)
-    def set_weight_version(weight_version: str) -> None:
-        set_version(weight_version)
-        on_version(str(weight_version))
-
-    @functools.wraps(call_workers)
-    def collective_rpc(method: Any, *args: Any, **kwargs: Any) -> Any:
-        on_worker_call(method)
-        return call_workers(method, *args, **kwargs)
-
-    engine.set_weight_version = set_weight_version
-    engine.collective_rpc = collective_rpc
-    return True
+    setattr(engine, method, watched)
 
 
 # --- the GPU worker, to which a connector has no reference either -----------------------------------------------------
+def calling_worker() -> Any:
+    """The worker that is registering its KV cache; None if none is on the call stack."""
+    return _calling(lambda owner: hasattr(owner, "determine_available_memory"))
+
+
 def memory_budget(torch_bytes: int) -> EngineBudget | None:
     """How the worker that is registering its KV cache has divided its GPU. `torch_bytes`: torch's present allocations.
 
     None if vLLM has not sized the cache by ``--gpu-memory-utilization``, or if this release keeps its sizes elsewhere.
     """
-    worker = _calling(lambda owner: hasattr(owner, "determine_available_memory"))
+    worker = calling_worker()
     snapshot = getattr(worker, "init_snapshot", None)
     requested_bytes = getattr(worker, "requested_memory", None)
     peak_bytes = getattr(worker, "peak_activation_memory", None)
@@ -245,6 +243,25 @@ def retain_position(request: Any, tokens: int) -> None:
 def change_salt(request: Any, salt: str) -> None:
     """Set a new request's cache salt and rehash its blocks, as vLLM's ``PrefixLMScheduler._salt_by_kind`` does."""
     request.cache_salt = salt
+    request.block_hashes.clear()
+    request.update_block_hashes()
+
+
+def salt_block_hashes(request: Any, salt: str) -> None:
+    """Add `salt` to a new request's block hashes alone. Its `cache_salt` stays, for KV events and as our tenant."""
+    hash_blocks = request._block_hasher  # noqa: SLF001
+    if hash_blocks is None:  # vLLM's prefix caching is off
+        return
+
+    def hash_with_salt(hashed: Any) -> Any:
+        plain = hashed.cache_salt
+        hashed.cache_salt = f"{salt} {plain or ''}"
+        try:
+            return hash_blocks(hashed)
+        finally:
+            hashed.cache_salt = plain
+
+    request._block_hasher = hash_with_salt  # noqa: SLF001
     request.block_hashes.clear()
     request.update_block_hashes()
 

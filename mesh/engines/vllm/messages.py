@@ -10,12 +10,13 @@ With tensor parallelism, every worker unpickles the slices of all ranks in each 
 from __future__ import annotations
 
 import pickle
+import uuid
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property, lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.fetch.load_pace import LoadPace
@@ -29,6 +30,12 @@ the same block format (see `worker.forms`). Most models have only form 0."""
 
 BlockIds = Sequence[Sequence[int]]
 """The blocks of a request: a list for each of vLLM's KV cache groups."""
+
+AdapterLoads = set[tuple[int, str]]
+"""LoRA adapters in workers: (vLLM's id, the fingerprint of the files that it was loaded from)."""
+
+UNKNOWN_ADAPTER = "unknown"
+"""The start of a random fingerprint, for weights that have not come from known files."""
 
 BESIDE_CHUNKS = 64
 """How many chunk keys before a save's own chunks `SaveJob.beside` includes. The agent finds earlier ones itself."""
@@ -256,6 +263,8 @@ class StepReport:
     """For each worker, by rank, its caches, or why they cannot be shared. Only if `StepPlan.wants_cache_specs`."""
     nodes: dict[int, str] = field(default_factory=dict)
     """The name of each worker's agent, by rank. Included only when the name has changed since the last report."""
+    adapter_loads: AdapterLoads | None = None
+    """The LoRA adapters that the workers have loaded, if any."""
 
     def add(self, other: StepReport) -> None:
         """Add the report of another worker."""
@@ -268,3 +277,44 @@ class StepReport:
         self.counts.update(other.counts)
         self.cache_specs |= other.cache_specs
         self.nodes |= other.nodes
+        if other.adapter_loads:
+            self.adapter_loads = other.adapter_loads.union(self.adapter_loads or ())
+
+
+class Expert(NamedTuple):
+    """A logical expert of a mixture-of-experts model, wherever it is placed."""
+
+    model: str
+    layer: int
+    number: int
+
+
+@dataclass(frozen=True)
+class WeightChecksum:
+    """The checksum of the weights in one worker, or in all. See `kvmesh.engines.weight_checksum`."""
+
+    fixed: bytes
+    """Of the weights that stay in their worker."""
+    experts: frozenset[tuple[Expert, bytes]] = frozenset()
+    """Of each expert that a rebalancing may move, also to the workers of another data-parallel rank."""
+    error: str = ""
+    """Why the weights could not be read."""
+
+    @classmethod
+    def unknown(cls, error: str) -> WeightChecksum:
+        """A checksum that matches no other."""
+        return cls(uuid.uuid4().bytes, error=error)
+
+    @classmethod
+    def of_workers(cls, checksums: Sequence[WeightChecksum]) -> WeightChecksum:
+        """Combine the checksums of an engine's workers."""
+        return cls(
+            fixed=b"".join(checksum.fixed for checksum in checksums),
+            experts=frozenset().union(*(checksum.experts for checksum in checksums)),
+            error=max(checksum.error for checksum in checksums),
+        )
+
+    def matches(self, other: WeightChecksum) -> bool:
+        """Whether no weight differs. Experts that only one of the two has seen have moved."""
+        common = {expert for expert, _ in self.experts} & {expert for expert, _ in other.experts}
+        return self.fixed == other.fixed and not any(expert in common for expert, _ in self.experts ^ other.experts)

@@ -6,9 +6,10 @@ kvmesh is installed, so an engine without kvmesh's connectors must run as if it 
 
 from __future__ import annotations
 
-from kvmesh.engines.vllm import client_inputs
+from kvmesh.engines.vllm import client_inputs, model_files
 
 
 def register() -> None:
     """Install the patches that must precede the connectors. vLLM may call this more than once."""
     client_inputs.watch_configs()
+    model_files.watch_loads()

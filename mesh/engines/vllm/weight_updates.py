@@ -1,18 +1,16 @@
-"""Identifies an engine's weights after they are updated at runtime, as in reinforcement learning.
+"""Names an engine's weights after they are updated at runtime, as in reinforcement learning.
 
 The files that an engine started with do not describe updated weights. So an update gives the engine a random name, and
 it shares only with itself. Replicas share again if the user names the training run, and each update has a version
-(vLLM's ``weight_version``). The name is then (run, version), if all of this holds:
+(vLLM's ``weight_version``) that the engine has not had before. The name is then (run, version).
 
-- The engine has not had this version before, and it is not vLLM's default.
-- vLLM's own cache was empty at some time between setting the version and the next forward pass. Otherwise new requests
-  could continue from blocks of the old weights.
-- No update has begun since, and no reset has followed a forward pass. vLLM resets a connector when the weights may
-  change, which may be through a worker extension that we do not see.
+An engine has a name that others share while both hold:
 
-vLLM notifies a connector of neither updates nor versions. `watch_engine` intercepts both in vLLM's engine core.
+- Its weights have the checksum that they had when they got the name.
+- vLLM's own cache has been empty since they last changed. Otherwise new requests could continue from blocks of the old
+  weights.
 
-Runs in the scheduler's thread, as the engine core's utility calls do.
+Runs in the scheduler's thread.
 """
 
 from __future__ import annotations
@@ -21,34 +19,25 @@ import hashlib
 import json
 import uuid
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from kvmesh.engines.notices import Notices
-from kvmesh.engines.vllm import internals
+from kvmesh.engines.vllm.messages import WeightChecksum
 
 DEFAULT_VERSIONS: Final = ("", "default")
 VERSIONS_MAX: Final = 1 << 18
 """Each version is remembered, since a repeated one may name other weights. Enough for 90 days of two a minute."""
 NAME_CHARS_MAX: Final = 128
 """A longer name is replaced by its digest."""
-UPDATE_CALLS: Final = (
-    "start_weight_update", "start_draft_weight_update", "update_weights", "finish_weight_update", "reload_weights",
-    "reset_weights",
-)  # fmt: skip
-"""The methods of vLLM's workers that change weights (``vllm/v1/worker/gpu_worker.py``)."""
 
-_AFTER_RESET: Final = (
-    "a sleep, pause or reset may have changed the weights",
-    'restart the engine. If its weights never change, set "fixed_weights": true, or from vLLM 0.34 on use '
-    "/sleep?reset_connector=false",
-)
 _AFTER_UPDATE: Final = (
     "the weights were updated",
     'restart the engine; or set "training_run", and give each update a new weight_version',
 )
+_NO_VERSION: Final = "the weights were updated", "give each update a new weight_version"
 _OLD_BLOCKS: Final = (
     "vLLM's prefix cache has blocks of older weights",
-    "pause the engine with clear_cache=true for the next weight version",
+    "reset it, or pause the engine with clear_cache=true for each update",
 )
 
 
@@ -56,90 +45,101 @@ class WeightUpdates:
     """Tracks the weight updates of one engine. `run`: the user's name for the training run, if any."""
 
     def __init__(
-        self, run: str, is_cache_empty: Callable[[], bool], on_change: Callable[[], None], notices: Notices
+        self, run: str, read: Callable[[], WeightChecksum | None], is_cache_empty: Callable[[], bool], notices: Notices
     ) -> None:
-        """`on_change` is called when `name` has changed."""
+        """`read`: see `WeightWatch.checksum`. Its first result is taken for that of the engine's files."""
         self._run = run
-        self._notices = notices
+        self._read = read
         self._is_cache_empty = is_cache_empty
-        self._on_change = on_change
+        self._notices = notices
         self._versions: set[str] = set(DEFAULT_VERSIONS)
-        self._new_name = ""
-        """The shareable name of a newly set weight version. It can be adopted only until the next forward pass."""
-        self._why_private: tuple[str, str] | None = None
-        """The reason and remedy of a notice that is due."""
-        self._was_updated = False
+        self._why_unnamed = _NO_VERSION if run else _AFTER_UPDATE
+
+        self._latest = read() or WeightChecksum.unknown("they are asleep")
+        self._has_old_blocks = False
+        self._shared_name = ""
+        self._named: WeightChecksum | None = self._latest
+        """The checksum of the weights that `_shared_name` means. None: those that the engine will wake up with."""
+
         self.name = ""
         """The suffix of the revision that identifies updated weights. Empty before the first update."""
-        self.own_name = ""
-        """Like `name`, but random, so never shared with another engine. Empty before the first update."""
+        self._media_name = ""
 
-    def update_began(self) -> None:
-        """Stop sharing with other engines, because the weights are about to change."""
-        self._new_name = ""
-        self._was_updated = True
-        self._stop_sharing()
+    @property
+    def media_name(self) -> str:
+        """`name` for requests with media. After an update it is private: vLLM may still have old encoder outputs."""
+        return self._media_name or self.name
 
     def version_set(self, version: str) -> None:
-        """Handle a newly set weight version: stop sharing, and resume under the version's name if that is safe."""
-        self.update_began()
-        if self._run and version in self._versions:
-            self._why_private = f"the weight version {version!r:.80} is not a new one", "set a new weight_version"
-            self._tell()
+        """Give the present weights the name of a weight version, if that is safe. It takes effect with `check`."""
+        if not self._run:
+            return
+
+        if version in self._versions:
+            self._why_unnamed = f"the weight version {version!r:.80} is not a new one", "set a new weight_version"
         elif len(self._versions) >= VERSIONS_MAX:
-            self._why_private = f"it has had {VERSIONS_MAX:,} weight versions", "restart the engine"
-            self._tell()
-        elif self._run:
+            self._why_unnamed = f"it has had {VERSIONS_MAX:,} weight versions", "restart the engine"
+        else:
             self._versions.add(version)
-            name = json.dumps([self._run, version])
-            if len(name) > NAME_CHARS_MAX:
-                name = _digest(name)
-            self._new_name = f"run {name}"
-            self.check_cache()
+            self._why_unnamed = _NO_VERSION
+            self._shared_name = _name_of(self._run, version)
+            self._named = self._read()
 
-    def cache_reset(self) -> None:
-        """Handle a connector reset by vLLM, which may mean changed weights: stop sharing under the current name."""
-        self._stop_sharing()
-        self.check_cache()
+    def check(self) -> bool:
+        """Look at the weights, and rename them if necessary. Returns whether `name` has changed."""
+        is_cache_empty = self._is_cache_empty()
+        had_old_blocks = self._has_old_blocks
+        if had_old_blocks and not is_cache_empty:
+            # No checksum could resume sharing. Each call of an update between steps would cost one.
+            if self._run:
+                self._notices.set_private(*_OLD_BLOCKS)
+            return self._rename(_private_name(), has_new_weights=True)
 
-    def check_cache(self) -> None:
-        """Adopt a new version's name if vLLM's prefix cache is empty: vLLM does not always report a reset."""
-        if self._new_name and self.name != self._new_name and self._is_cache_empty():
-            self.name = self._new_name
-            self._why_private = None
+        has_changed = self._look()
+        self._has_old_blocks = has_changed and not is_cache_empty
+        is_named = self._latest == self._named
+
+        if is_named and not self._has_old_blocks:
             self._notices.end_private()
-            self._on_change()
+            return self._rename(self._shared_name, has_new_weights=has_changed or had_old_blocks)
 
-    def forward_pass(self) -> None:
-        """Called for each step that computes tokens. After that, it is too late to adopt a new version's name."""
-        if self._new_name and self.name != self._new_name:
-            self._why_private = _OLD_BLOCKS
-        self._new_name = ""
-        self._tell()
+        self._notices.set_private(*self._why_private(is_named=is_named))
+        if has_changed or had_old_blocks or self.name == self._shared_name:
+            return self._rename(_private_name(), has_new_weights=True)
+        return self._rename(self.name, has_new_weights=False)
 
-    def _stop_sharing(self) -> None:
-        self._why_private = _AFTER_UPDATE if self._was_updated else _AFTER_RESET
-        if not self._run:  # a training run usually sets its next version before the next forward pass
-            self._tell()
+    def _look(self) -> bool:
+        """Take a new checksum. Returns whether the weights have changed."""
+        now = self._read() or WeightChecksum.unknown("they are asleep")
+        has_changed = not now.matches(self._latest)
 
-        self.name = self.own_name = f"reset {uuid.uuid4().hex}"
-        self._on_change()
+        # After a rebalancing of experts, the same weights have another checksum.
+        keeps_name = not has_changed and self._named == self._latest
+        if keeps_name or (self._named is None and not now.error):
+            self._named = now
+        self._latest = now
+        return has_changed
 
-    def _tell(self) -> None:
-        if self._why_private is not None:
-            self._notices.set_private(*self._why_private)
-            self._why_private = None
+    def _rename(self, name: str, *, has_new_weights: bool) -> bool:
+        if has_new_weights or self._media_name:  # the latter: old encoder outputs may have gone just now
+            self._media_name = _private_name()
+
+        is_new = name != self.name
+        self.name = name
+        return is_new
+
+    def _why_private(self, *, is_named: bool) -> tuple[str, str]:
+        if self._latest.error:
+            return f"it cannot tell whether the weights have changed ({self._latest.error})", "restart the engine"
+        return _OLD_BLOCKS if is_named else self._why_unnamed
 
 
-def watch_engine(updates: WeightUpdates) -> bool:
-    """Hook `updates` into the engine core that is constructing the caller. False if none is on the call stack."""
-
-    def on_worker_call(method: Any) -> None:
-        if method in UPDATE_CALLS:
-            updates.update_began()
-
-    return internals.watch_weights(updates.version_set, on_worker_call)
+def _name_of(run: str, version: str) -> str:
+    name = json.dumps([run, version])
+    if len(name) > NAME_CHARS_MAX:
+        name = hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
+    return f"run {name}"
 
 
-def _digest(name: str) -> str:
-    return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
+def _private_name() -> str:
+    return f"reset {uuid.uuid4().hex}"

@@ -59,7 +59,9 @@ READ = {
         Read("SchedulerOutput", "kv_connector_block_state"),
         Read("BlockPool", "hash_block_size"),
         Read("ProcessorInputs", "mm_uuid_items"),
-        Read("EngineCore", "set_weight_version scheduler preprocess_add_request is_sleeping"),
+        Read("EngineCore", "set_weight_version scheduler preprocess_add_request is_sleeping model_executor"),
+        Read("PrefetchOffloader", "module_offloaders"),
+        Read("FusedMoEWithLoRA", "w13_lora_a_stacked"),
         Read("Scheduler", "defer_block_free"),
         Read("Worker", "determine_available_memory init_snapshot requested_memory peak_activation_memory"),
         Read("GPUModelRunner", "extensible_kv_cache", since=(0, 34)),
@@ -106,7 +108,7 @@ READ = {
 
 NOT_OF_A_CLASS = {
     "vllm": {
-        "isa": "the CPU backend sets it on a layer from outside",
+        **dict.fromkeys(("isa", "cpu_linear"), "the CPU backend sets it on a layer from outside"),
         **dict.fromkeys(("f_back", "f_locals", "__wrapped__"), "Python's"),
         **dict.fromkeys(
             ("num_hidden_layers", "hidden_size", "model_type", "vision_config", "deepstack_visual_indexes"),

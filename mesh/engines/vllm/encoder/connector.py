@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
+from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -34,7 +35,9 @@ from kvmesh.engines.vllm.encoder.outputs import (
 from kvmesh.engines.vllm.guard import safe
 from kvmesh.engines.vllm.scheduler.health import notices_of
 from kvmesh.engines.vllm.scheduler.request_tracker import hint_of
+from kvmesh.engines.vllm.scheduler.startup import revision_of
 from kvmesh.engines.vllm.stats import Counts, PromCounts
+from kvmesh.engines.vllm.weight_watch import WeightWatch
 from kvmesh.engines.weights import RevisionReader
 from kvmesh.transport.errors import KVMeshError
 
@@ -89,8 +92,8 @@ class EncoderReport(base.ECConnectorWorkerMetadata):  # type: ignore[misc]
 class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     """Shares encoder outputs through the local agent of kvmesh.
 
-    Settings, all optional, in ``ec_connector_extra_config``: `socket`, `model`, `revision`, `tenant`, `deadline_s` and
-    `fixed_weights`, as for `MeshConnector`."""
+    Settings, all optional, in ``ec_connector_extra_config``: `socket`, `model`, `revision`, `tenant` and `deadline_s`,
+    as for `MeshConnector`."""
 
     def __init__(self, vllm_config: Any, role: Any) -> None:
         """Called by vLLM. Raises `ValueError` for a wrong setting."""
@@ -98,8 +101,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         client_inputs.check_plugin(vllm_config)
         self._config = vllm_config
         extra = vllm_config.ec_transfer_config.ec_connector_extra_config
-        settings = check_settings(extra, COMMON | {"fixed_weights": bool}, _EXTRA_CONFIG)
-        self._has_fixed_weights = bool(settings.get("fixed_weights"))
+        settings = check_settings(extra, COMMON, _EXTRA_CONFIG)
         deadline_s = settings.get("deadline_s", OUTPUT_DEADLINE_S)
 
         self._link = AgentLink(connect_to(settings.get("socket")), log=log)
@@ -122,12 +124,13 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         if role is base.ECConnectorRole.WORKER:
             self._savers = ThreadPoolExecutor(1, "kvmesh-encoder")
         else:
-            self._start_lookups(settings.get("revision"), deadline_s)
+            self._start_lookups(settings, deadline_s)
 
-    def _start_lookups(self, revision: str | None, deadline_s: float) -> None:
+    def _start_lookups(self, settings: Mapping[str, Any], deadline_s: float) -> None:
         """Start the scheduler side, unless this engine's outputs cannot be shared."""
         config = self._config
-        self._notices = notices_of(internals.calling_engine())
+        engine = internals.calling_engine()
+        self._notices = notices_of(engine)
         warn_if_untested("vLLM", vllm.__version__, self._notices)
         reason = _unsupported_reason(config)
         if reason:
@@ -135,8 +138,11 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             self._notices.warn(f"kvmesh does not share this engine's multimodal encoder outputs: {reason}", remedy)
             return
 
+        self._watch = WeightWatch(engine, config)
+        self._checksum = self._watch.checksum()
+        read_revision = revision_of(config, settings, engine)
         self._revision = RevisionReader(
-            read=lambda: f"{identity.model_revision(config, revision)} vllm {vllm.__version__.split('+')[0]}",
+            read=lambda: f"{read_revision()} vllm {vllm.__version__.split('+')[0]}",
             unnamed=str,
             notices=self._notices,
             config=_EXTRA_CONFIG,
@@ -150,10 +156,24 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             return None
         return self._outputs.load(revision, name, rows, salt, decides)
 
+    def _check_weights(self) -> None:
+        """Stop sharing if the weights have changed: see `weight_watch`. Call this when the engine is awake."""
+        if self._lookups is None or not self._watch.is_in_doubt:
+            return
+
+        self._watch.is_in_doubt = False
+        before, self._checksum = self._checksum, self._watch.checksum()
+        if before is None or self._checksum is None or not before.matches(self._checksum):
+            reason = "multimodal encoder outputs are no longer shared, since the weights may have changed"
+            self._notices.warn(reason, "restart the engine")
+            self._lookups.close()
+            self._lookups = None
+
     # --- the scheduler side ----------------------------------------------------------------------------------------
     @safe(lambda: True)
     def ensure_cache_available(self, request: Any, num_computed_tokens: int) -> bool:
         """Whether the request's lookups are done, so it can be scheduled. If not, vLLM skips it and retries soon."""
+        self._check_weights()
         if self._lookups is None:
             return True
         media = map(medium_of, request.mm_features)
@@ -162,6 +182,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     @safe(lambda: False)
     def has_cache_item(self, identifier: str) -> bool:
         """Whether this output was loaded from the mesh, so that vLLM can skip the encoder for it."""
+        self._check_weights()
         return self._lookups is not None and self._lookups.promise(identifier)
 
     @safe(lambda: None)
@@ -186,6 +207,8 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         """This step's plan for the workers. Deliberately not wrapped in `safe`: an empty fallback plan would omit
         outputs that `has_cache_item` has already reported as hits."""
         plan, self._plan = self._plan, EncoderPlan()
+        if plan.saves:
+            self._check_weights()
         if self._lookups is not None:
             self._lookups.end_step(scheduler_output.free_encoder_mm_hashes)
             plan.revision = self._revision.value
@@ -214,13 +237,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
         self._plan = EncoderPlan()
         self._lookups.reset()
-        if not self._has_fixed_weights:
-            self._notices.warn(
-                "multimodal encoder outputs are no longer shared, since the weights may have changed",
-                'restart the engine. If its weights never change, set "fixed_weights": true',
-            )
-            self._lookups.close()
-            self._lookups = None
+        self._watch.doubt()
 
     @safe(lambda: None)
     def get_ec_connector_stats(self) -> EncoderStats | None:

@@ -12,6 +12,7 @@ Requests and steps:
 Keys and lookups:
 
     spaces.py           the namespaces, by tenant and LoRA adapter
+    adapters.py         names each LoRA adapter by the weights that the workers have
     chains.py           the chunk keys of a prompt, and of its tail
     key_cache.py        caches the keys of recent prompts
     prefix_lookup.py    the input and the result of one lookup

@@ -61,7 +61,7 @@ class ActiveSave:
     keys: Sequence[bytes] = ()
     """The chunk keys of the first worker that saves. Empty until the save starts."""
     is_cancelled: bool = False
-    """vLLM has reused one of the save's blocks."""
+    """vLLM has reused one of the save's blocks, or other weights may have computed them."""
     is_tail: bool = False
     """If true, `chunks` are indexes of short chunks within the tail."""
     evicts: bool = False
@@ -171,6 +171,13 @@ class ActiveSaves:
         self._count_dropped(save)
         self.remove(save)
 
+    def cancel_unsent(self, is_affected: Callable[[Any], bool]) -> None:
+        """Cancel the saves that the workers do not have yet, of the requests that `is_affected` selects."""
+        unsent = [save for save in self if not save.keys or save.job_id in self._new]
+        for save in unsent:
+            if is_affected(save.tracker.request):
+                self._cancel(save)
+
     def remove(self, save: ActiveSave) -> None:
         """Forget a save that has ended, or that is not needed."""
         del self._active[save.job_id]
@@ -210,16 +217,17 @@ class ActiveSaves:
         """Cancel the saves that read this block: vLLM is about to overwrite it."""
         for job_id in self._readers.pop(block, ()):
             save = self._active.get(job_id)
-            if save is None or save.is_cancelled:
-                continue
+            if save is not None and not save.is_cancelled:
+                self._cancel(save)
 
-            save.is_cancelled = True
-            if not self._is_protected(save) and not save.is_tail:
-                save.tracker.saved_chunks = min(save.tracker.saved_chunks, save.chunks.start)
+    def _cancel(self, save: ActiveSave) -> None:
+        save.is_cancelled = True
+        if not self._is_protected(save) and not save.is_tail:
+            save.tracker.saved_chunks = min(save.tracker.saved_chunks, save.chunks.start)
 
-            is_at_workers = bool(save.keys) and self._new.pop(job_id, None) is None
-            if is_at_workers:
-                self._cancelled.append(job_id)
-            else:
-                self._count_dropped(save)
-                self._unreleased.append(self._active.pop(job_id))
+        is_at_workers = bool(save.keys) and self._new.pop(save.job_id, None) is None
+        if is_at_workers:
+            self._cancelled.append(save.job_id)
+        else:
+            self._count_dropped(save)
+            self._unreleased.append(self._active.pop(save.job_id))

@@ -11,5 +11,10 @@ From the connector's hooks down to the GPU:
     gpu_blocks.py   makes these copies on a GPU
     staging.py      the GPU buffers that they go through
 
+What the worker computes with:
+
+    weights.py      the checksum of its weights
+    adapters.py     the weights of each LoRA adapter
+
 gpu_check.py runs a worker without vLLM, for ``kvmesh doctor --gpu`` and for benchmarks.
 """

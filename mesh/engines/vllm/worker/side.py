@@ -16,7 +16,7 @@ from kvmesh.client import registration
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm import identity, internals
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
-from kvmesh.engines.vllm.worker import forms
+from kvmesh.engines.vllm.worker import adapters, forms
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.transport.errors import KVMeshError
 
@@ -36,6 +36,7 @@ class WorkerSide:
         """None until `register` has succeeded."""
         self.failed: set[str] = set()
         """The ids of requests whose load has failed entirely; kept until vLLM collects them."""
+        self._adapters: adapters.AdapterWatch | None = None
         self._released: set[str] = set()
         self._cache_specs: Sequence[WorkerCacheSpec] | str = "it has no KV cache"
         self._must_report_caches = False
@@ -52,6 +53,9 @@ class WorkerSide:
             reason = identity.unsupported_reason(self._config, self._cache_config, self._vllm_version)
             if reason:
                 raise KVMeshError(reason)
+
+            if getattr(self._config, "lora_config", None) is not None:
+                self._adapters = adapters.watch_of(internals.calling_worker())
 
             form_caches = forms.worker_caches(
                 self._config, self._cache_config, tensors, self._vllm_version, chunk_tokens=chunk_tokens_of()
@@ -95,6 +99,10 @@ class WorkerSide:
             self._must_report_caches = False
             report = report or StepReport()
             report.cache_specs[self._config.parallel_config.rank] = self._cache_specs
+
+        if self._adapters is not None and (loads := self._adapters.take_loads()):
+            report = report or StepReport()
+            report.adapter_loads = loads
         return report
 
 

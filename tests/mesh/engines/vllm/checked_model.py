@@ -23,6 +23,7 @@ from vllm.v1.request import Request
 from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvmesh.engines.link import AgentLink
+from tests.mesh.engines.vllm.engine_core import EngineCore
 from tests.mesh.engines.vllm.families import DRAFTS
 
 CHUNK = 32
@@ -55,7 +56,7 @@ class Sequence:
     """For each recurrent layer, the id of the block that holds the state after the last accepted token."""
 
 
-class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
+class CheckedModelVllm(real_scheduler.RealSchedulerVllm, EngineCore):
     """vLLM's scheduler with a fake model that verifies every KV cache byte that it reads. The model has the layers of
     `family`, and the connector uses a `FakeMesh`."""
 
@@ -68,6 +69,7 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
         """`ahead`: a draft model's lookahead, in tokens; 0 for no draft model. `partition`: the number of layers in
         each pipeline stage. `dcp`: both the tensor-parallel and the decode-context-parallel size. More than one worker
         needs vLLM 0.36. `match_unit`: vLLM's ``--prefix-match-unit``."""
+        EngineCore.__init__(self)
         self.rng = rng
         self.ahead = ahead
         self.dcp = dcp
@@ -151,10 +153,11 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
         return config
 
     # --- the methods of vLLM's EngineCore that update weights --------------------------------------------------------
-    def set_weight_version(self, weight_version):
-        self.weight_version = weight_version
+    def reset_prefix_cache(self, **how):
+        return self.scheduler.reset_prefix_cache(**how)
 
-    def collective_rpc(self, method, weights):
+    def write_weights(self, weights):
+        super().write_weights(weights)
         self.weights = weights
         for sequence in self.sequences.values():
             sequence.hashes = _hashes(sequence.tokens, weights)

@@ -64,6 +64,8 @@ def install_stubs(monkeypatch: pytest.MonkeyPatch) -> None:
             "KVConnectorBase_V1": _Base, "KVConnectorRole": role, **{name: type(name, (), {}) for name in empty}
         },
         f"{v1}.metrics": {"KVConnectorStats": _Stats, "KVConnectorPromMetrics": object},
+        "vllm.model_executor.offloader": {"get_offloader": object},
+        "vllm.distributed.parallel_state": {"get_ep_group": lambda: Fields(rank_in_group=1)},
         "vllm.v1.metrics.cache_hit_source": {"CacheHitSource": Enum("CacheHitSource", ["HOST", "P2P"])},
     }  # fmt: skip
     for name in contents:

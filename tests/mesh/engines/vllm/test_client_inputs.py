@@ -151,3 +151,11 @@ config = build(ec_transfer_config=ECTransferConfig(**{ENCODER}, ec_role="ec_both
 ECConnectorFactory.create_connector(config, ECConnectorRole.WORKER).shutdown()
 """
     assert "add kvmesh to it" in run_engine(tmp_path, code, VLLM_PLUGINS="another").stderr
+
+
+def test_multimodal_engine_with_the_kv_connector_does_not_start_without_the_plugin(tmp_path):
+    code = """
+config = build(kv_transfer_config=KVTransferConfig(**mesh_connector()))
+KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, None).shutdown()
+"""
+    assert "add kvmesh to it" in run_engine(tmp_path, code, VLLM_PLUGINS="another").stderr

@@ -25,6 +25,7 @@ from kvmesh.protocol.queries import PromptKeysQuery
 from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.stalled_agents import no_answers
 from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
+from tests.mesh.engines.vllm.engine_core import EngineCore
 from tests.mesh.engines.vllm.interface import CONNECTOR, BlockPool, connector
 from tests.mesh.engines.vllm.worker_hooks import after_forward, before_forward
 from tests.support.agents import LocalAgents
@@ -167,12 +168,11 @@ def test_connector_marks_block_size_as_user_specified_for_recurrent_models(conne
     assert cache_config.prefix_cache_retention_interval == 0
 
 
-class Core:
+class Core(EngineCore):
     """A stub of vLLM's engine core, with the method that its input thread calls."""
 
-    set_weight_version = collective_rpc = print
-
     def __init__(self, start):
+        super().__init__()
         self.engine = start()
         self.engine.step({})
         self.scheduler = self.engine.scheduler._connector_scheduler
@@ -219,7 +219,7 @@ def test_scheduler_starts_new_lookup_if_the_one_from_arrival_is_unusable(start, 
 
     core.preprocess_add_request(request)
     if between == "weights change":
-        core.engine.scheduler.reset_cache()
+        core.collective_rpc("update_weights", 1)
     if between == "id is reused":
         request = request_of("first")
     if between == "many more arrive":
@@ -254,7 +254,6 @@ def _call_hooks(engine: ConnectorPair, caplog: pytest.LogCaptureFixture) -> None
         "update_connector_output": ((Fields(kv_connector_worker_meta=None, finished_recving=None),), None),
         "request_finished_all_groups": ((request, ([],)), (False, None)),
         "has_pending_push_work": ((), False),
-        "reset_cache": ((), False),
     }
     for name, (arguments, answer) in hooks.items():
         assert getattr(engine.scheduler, name)(*arguments) == answer, name
@@ -384,6 +383,7 @@ def test_cache_reset_before_first_step_switches_to_private_revision(start: Calla
     engines[0].scheduler.reset_cache()
     for engine in engines:
         engine.step({})
+        engine.scheduler.on_new_request(request_of("first"))
     names = [next(iter(engine.scheduler._spaces.of(None, None)().values())).revision for engine in engines]
     assert names[0] != names[1] == "r-" + names[1][2:]
 

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from tests.mesh.conftest import agents
+from tests.mesh.engines.vllm.engine_core import EngineCore
 from tests.support import late_gpu
 from tests.support.waiting import wait_until
 
@@ -39,11 +40,12 @@ def request(identifier, color, salt=None):
     return SimpleNamespace(mm_features=[feature], cache_salt=salt, color=color)
 
 
-class EncoderConnectors:
+class EncoderConnectors(EngineCore):
     """A connector for the scheduler, and one for the worker."""
 
     def __init__(self, socket, role="ec_both", *, prefix_caching=True, **media):
-        extra = {"socket": str(socket), "model": "m", "deadline_s": 10}
+        super().__init__()
+        extra = {"socket": str(socket), "model": "m", "revision": "r", "deadline_s": 10}
         transfer = ECTransferConfig(ec_connector="MeshEncoderConnector", ec_role=role, ec_connector_extra_config=extra)
         if transfer.is_ec_producer:  # vLLM measures the encoder's output only for producers
             transfer.mm_encoder_output_widths = {"image": WIDTH}
@@ -57,7 +59,7 @@ class EncoderConnectors:
             ),
             cache_config=SimpleNamespace(enable_prefix_caching=prefix_caching),
             device_config=SimpleNamespace(device="cpu"),
-            parallel_config=SimpleNamespace(rank=0, tensor_parallel_size=1),
+            parallel_config=SimpleNamespace(rank=0, tensor_parallel_size=1, data_parallel_size=1),
         )
         self.scheduler = MeshEncoderConnector(config, ECConnectorRole.SCHEDULER)
         self.worker = MeshEncoderConnector(config, ECConnectorRole.WORKER)
@@ -148,6 +150,18 @@ def test_encoder_output_is_not_stored_under_waiting_image_with_same_identifier(s
     engine.wait_for_media(request("logo", 1))
     assert engine.run(request("logo", 2)) == "encoded"
     assert start().run(request("logo", 1)) == "encoded"
+
+
+def test_encoder_outputs_are_shared_after_a_reset_and_not_after_an_update(start):
+    a, b = start(), start()
+    a.reset_encoder_cache()
+    assert (a.run(request("first", 1)), b.run(request("first", 1))) == ("encoded", "loaded")
+    assert b.run(request("second", 2)) == "encoded"
+
+    a.write_weights(1)
+    a.reset_prefix_cache()
+
+    assert [a.run(request("second", 2)), a.run(request("third", 3)), b.run(request("third", 3))] == ["encoded"] * 3
 
 
 def test_cache_salt_isolates_encoder_outputs(start):

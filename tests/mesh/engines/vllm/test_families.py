@@ -165,9 +165,9 @@ def update(engine, weights, *steps):
         if step == "weights":
             engine.collective_rpc("reload_weights", weights)
         elif step == "unseen weights":
-            engine.collective_rpc("a worker extension", weights)
+            engine.write_weights(weights)
         elif step in ("reset", "own reset"):
-            assert engine.scheduler.reset_prefix_cache(reset_connector=step == "reset")
+            assert engine.reset_prefix_cache(reset_connector=step == "reset")
         elif step == "request":
             engine.answer(text(CHUNK + 1, random.random()))
         else:
@@ -186,9 +186,10 @@ def update(engine, weights, *steps):
         (("reset", "weights", "default"), False),
         (("reset", "weights", "v1"), False),
         (("reset", "v2", "weights"), False),
-        (("reset", "unseen weights", "v2", "v2"), False),
-        (("weights", "v2", "request", "reset"), False),
-        (("reset", "weights", "v2", "request", "reset"), False),
+        (("unseen weights", "own reset"), False),
+        (("reset", "unseen weights", "v2", "v2"), True),
+        (("weights", "v2", "request", "reset"), True),
+        (("reset", "weights", "v2", "request", "reset"), True),
     ],
     ids=lambda value: ", ".join(value) if isinstance(value, tuple) else "",
 )
@@ -198,6 +199,8 @@ def test_replicas_share_cache_after_weight_update_only_with_new_version(start, s
         for engine in (a, b):
             update(engine, weights, *how)
         assert (a.answer(PROMPT), b.answer(PROMPT)) == (0, 3 * CHUNK * loaded)
+    update(a, 2, "own reset")
+    a.answer(PROMPT)
     update(a, 2, "own reset")
     assert a.answer(PROMPT) == 3 * CHUNK, "it always shares with itself"
 
@@ -229,8 +232,9 @@ def test_failed_cache_reset_prevents_sharing_under_the_new_weight_version(start,
     while not request.num_computed_tokens:
         a.step()
     assert not a.scheduler.reset_prefix_cache(reset_connector=True)
-    update(a, 0, "v1")
-    update(b, 0, "v1")
+    update(a, 1, "weights", "v1")
+    a.scheduler.finish_requests(request.request_id, type(request.status).FINISHED_ABORTED)
+    update(b, 1, "weights", "v1")
     assert a.answer(PROMPT) == b.answer(PROMPT) == 0
     assert "prefix cache has blocks of older weights" in caplog.text
 

@@ -5,6 +5,7 @@ Two engines share chunks if and only if they compute the same KV cache."""
 from __future__ import annotations
 
 import json
+import logging
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -14,10 +15,11 @@ from typing import Any
 import pytest
 import torch
 
-from kvmesh.engines.vllm import identity
-from kvmesh.engines.vllm.encoder import media
+from kvmesh.engines.notices import Notices
+from kvmesh.engines.vllm import identity, media
+from kvmesh.engines.vllm.scheduler.adapters import LoadedAdapters
 from kvmesh.engines.vllm.scheduler.spaces import CacheSpaces
-from kvmesh.engines.weights import weight_files
+from kvmesh.engines.weights import adapter_fingerprint, weight_files
 from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.vllm.configs import (
     CACHE,
@@ -205,53 +207,17 @@ def test_lora_adapter_is_identified_by_its_content(weights: Callable[[str, bytes
     assert spaces.of(None, None)()[CACHE.id].revision == "r"
 
 
-def test_adapter_whose_name_may_have_been_forgotten_is_not_shared(weights, monkeypatch):
-    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.spaces.ADAPTERS_MAX", 2)
-    folder = weights("one", b"1")
-    (folder / "adapter_config.json").write_text("{}")
-    spaces = spaces_of("r")
-
-    adapters = [Fields(lora_name=name, lora_path=str(folder), load_inplace=False) for name in "abcca"]
-    a, b, c, c_again, a_again = (spaces.of(None, adapter)()[CACHE.id].revision for adapter in adapters)
-
-    assert (a, c) == (b, c_again)
-    assert len({a, c, a_again}) == 3
-
-
-def test_replaced_lora_adapter_gets_another_revision(weights: Callable[[str, bytes], Path]) -> None:
-    """kvmesh cannot know when vLLM reloads an adapter's files, unless the request asks for the reload."""
-    folder = weights("one", b"1")
-    (folder / "adapter_config.json").write_text("{}")
-
-    def revision(spaces: CacheSpaces, *, inplace: bool = False, number: int = 1) -> str:
-        adapter = Fields(lora_int_id=number, lora_name="sql", lora_path=str(folder), load_inplace=inplace)
-        return spaces.of(None, adapter)()[CACHE.id].revision
-
-    spaces, other_spaces = spaces_of("r"), spaces_of("r")
-    old = revision(spaces)
-    assert revision(spaces) == revision(other_spaces) == old
-    (folder / "notes.txt").write_text("the content of the adapter is the same")
-    assert revision(spaces) == old
-    (folder / "model.safetensors").write_bytes(b"2")
-    replaced = revision(spaces)
-    assert replaced == revision(spaces)
-    assert len({old, replaced, revision(other_spaces)}) == 3, "the two may use other files than these"
-    assert revision(spaces, inplace=True) == revision(spaces, inplace=True) == replaced, (
-        "vLLM's cache has blocks of the old"
-    )
-    assert revision(spaces, number=2) == replaced, "it was unloaded, and loaded again"
-    assert len({replaced, revision(other_spaces, inplace=True), revision(spaces_of("r"))}) == 3
-
-
 def test_served_models_include_base_model_and_requested_lora_adapters(weights: Callable[[str, bytes], Path]) -> None:
-    spaces = spaces_of("r", "t")
+    adapters = LoadedAdapters(Notices(logging.getLogger("engine")))
+    spaces = CacheSpaces({CACHE.id: CACHE}, model="m", revision="r", tenant="t", chunk_tokens=32, adapters=adapters)
     assert spaces.served(["chat"]) == {"chat": spaces.of(None, None)()[CACHE.id]}
     folder = weights("one", b"1")
     (folder / "adapter_config.json").write_text("{}")
     here, gone = (
-        Fields(lora_int_id=1, lora_name=name, lora_path=path, load_inplace=False)
-        for name, path in (("poet", str(folder)), ("gone", "/nowhere"))
+        Fields(lora_int_id=number, lora_name=name, lora_path=path)
+        for number, name, path in ((1, "poet", str(folder)), (2, "gone", "/nowhere"))
     )
+    adapters.note_present({(1, adapter_fingerprint(folder))})
     spaces.of("salt", here)
     spaces.of("salt", gone)
     served = spaces.served(["chat", "other name"])
@@ -335,6 +301,6 @@ def test_connector_settings_reject_unknown_names_and_wrong_types() -> None:
     assert identity.settings({"socket": "/x", "chunk_tokens": 64}) == {"socket": "/x", "chunk_tokens": 64}
     with pytest.raises(ValueError, match="valid: socket, model"):
         identity.settings({"sockets": "/x"})
-    for wrong in ({"chunk_tokens": "64"}, {"chunk_tokens": True}, {"fixed_weights": 1}):
+    for wrong in ({"chunk_tokens": "64"}, {"chunk_tokens": True}, {"tails": 1}):
         with pytest.raises(ValueError, match="cannot be"):
             identity.settings(wrong)
