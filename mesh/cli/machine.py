@@ -101,7 +101,7 @@ def doctor(
         findings = _gpus()
     elif peer is not None:
         peer = with_default_port(peer, GOSSIP_PORT_DEFAULT)
-        findings = [*_probe(peer, node), *_speed(peer, agent_flags.socket)]
+        findings = [*_probe(peer, node.key_file, node.label), *_speed(peer, agent_flags.socket)]
     elif controller is not None:
         findings = _cluster(controller, node.key_file)
     else:
@@ -163,18 +163,18 @@ def _gpus() -> list[Finding]:
     return examine_gpus()
 
 
-def _probe(peer: str, node: AgentNodeFlags) -> list[Finding]:
-    from kvmesh.cli.doctor.probe import probe
+def _probe(peer: str, key_file: Path | None, label: str) -> list[Finding]:
+    from kvmesh.cli.doctor.probe import KEY_OR_LABEL, NO_KEY_THERE, probe, probe_seed
     from kvmesh.discovery.gossip.wire.keyring import Keyring
     from kvmesh.user_key import user_key_for
 
     host, port = parse_address(peer, flag="--peer", port=GOSSIP_PORT_DEFAULT)
-    keyring = None
-    if node.key_file is not None:
-        keyring = Keyring.load(node.key_file)
-    elif not node.insecure:
-        keyring = user_key_for(host)
-    return probe(host, port, keyring, node.label)
+    if key_file is not None:
+        return probe(host, port, Keyring.load(key_file), label)
+
+    own = user_key_for(host)
+    is_own_node = own is not None and probe_seed(host, port, own, label).what not in (KEY_OR_LABEL, NO_KEY_THERE)
+    return probe(host, port, own if is_own_node else None, label)
 
 
 def _speed(peer: str, agent: Path | None) -> list[Finding]:

@@ -43,9 +43,12 @@ def proxied(tmp_path: Path) -> Iterator[ProxiedAgents]:
     ],
     ids=["tiny", "small", "large"],
 )
+@pytest.mark.parametrize("is_encrypted", [False, True], ids=["clear", "encrypted"])
 def test_data_corrupted_on_the_wire_never_reaches_a_client(
-    proxied: ProxiedAgents, chunk_bytes: int, count: int, flip_every_bytes: float
+    proxied: ProxiedAgents, chunk_bytes: int, count: int, flip_every_bytes: float, is_encrypted: bool
 ) -> None:
+    if not is_encrypted:
+        proxied.flags = {name: ["--insecure"] for name in "ac"}
     a, c = proxied.agents("ac", memory="128MiB")
     space = space_of(chunk_bytes)
     chain = a.put(space, chain_of(space, 1, count))
@@ -60,7 +63,7 @@ def test_data_corrupted_on_the_wire_never_reaches_a_client(
     transport = c.stats("transport")
     assert flips >= 25, flips
     assert delivered, "nothing came at all: the flips prove nothing"
-    assert transport["corrupt"] > 0, transport
+    assert is_encrypted or transport["corrupt"] > 0, transport  # a record that fails to decrypt closes its connection
     # The holder's copies are intact, so it keeps them despite the reader's corruption reports.
     a.proxy.cut()
     wait_until(lambda: c.holders(chain) == {"a": count}, 30, "c knows again what a holds")

@@ -58,7 +58,7 @@ def test_doctor_checks_gossip_clock_version_and_mesh_port_of_peer(cluster: Clust
 
 
 def test_doctor_reports_peer_without_cluster_key(cluster: Cluster) -> None:
-    node = cluster.agent("a")
+    node = cluster.agent("a", flags=["--insecure"])
     found = doctor(cluster, node.gossip_address, "cluster")
     assert found["gossip, TCP"] == ("problem", probe.NO_KEY_THERE, probe.GIVE_OR_LEAVE)
     host, _, port = node.address.rpartition(":")

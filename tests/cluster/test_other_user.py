@@ -62,7 +62,7 @@ def test_commands_reach_nodes_with_the_users_key_and_without_any(tmp_path):
             started = cluster.controller(node, flags=flags)
 
             assert node in cluster.command("nodes", "--controller", started.address).stdout
-            assert cluster.command("doctor", "--peer", started.gossip_address, *flags).returncode == 0
+            assert cluster.command("doctor", "--peer", started.gossip_address).returncode == 0
 
 
 def test_nodes_that_start_at_once_make_one_key(tmp_path):

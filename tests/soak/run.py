@@ -87,6 +87,8 @@ def soak(
     if is_encrypted:
         Keyring([generate_key()]).save(folder / "cluster.key")
         environment["KVMESH_KEY_FILE"] = str(folder / "cluster.key")
+    else:
+        environment["KVMESH_INSECURE"] = "1"
 
     with ProxiedAgents(folder, environment=environment) as proxied:
         names = [f"n{number}" for number in range(nodes)]

@@ -58,6 +58,8 @@ class RecordingEngine(site.CachingEngine):
             return web.Response(status=404)
         if request.path not in PATHS:
             return await StubEngine._handle(self, request)
+        if request.method != "POST":  # as vLLM's routes
+            return web.Response(status=405)
 
         self.bodies.append(await request.read())
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
