@@ -33,6 +33,8 @@ WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 """The suffixes of weight files."""
 _NOT_WEIGHTS = ("training_args.bin", "optimizer.pt", "scheduler.pt", "tokenizer.bin")
 MISTRAL_FILES = "consolidated*.safetensors"
+SUBFOLDERS = ("flashindexer", "transformer", "vision_encoder", "whisper-large-v3")
+"""Some models, such as Kimi Audio, load further weights from these."""
 _ADAPTER_CONFIG = "adapter_config.json"
 _PATTERNS = {
     "mistral": MISTRAL_FILES,
@@ -120,7 +122,8 @@ def weight_files(path: Path, load_format: str = "hf") -> list[Path]:
     if load_format in _PATTERNS:
         files = [file for file in path.glob(_PATTERNS[load_format]) if file.name not in _NOT_WEIGHTS]
     else:
-        files = _hugging_face_files(path)
+        parts = (file for name in SUBFOLDERS for file in matching(path / name, "*.safetensors"))
+        files = list({*_hugging_face_files(path), *parts})
 
     if not files:
         raise FileNotFoundError(f"there are no weight files in {path}")
@@ -177,8 +180,8 @@ def adapter_files(path: Path) -> list[Path]:
 
 def files_version(path: Path) -> tuple[Any, ...]:
     """A value that changes when a file in the folder `path` is replaced or written. Reads no file."""
-    statuses = sorted((file.name, file.stat()) for file in path.iterdir())
-    return tuple((name, status.st_ino, status.st_size, status.st_ctime_ns) for name, status in statuses)
+    statuses = {file.name: file.stat() for file in sorted(path.iterdir())}
+    return tuple((name, s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for name, s in statuses.items())
 
 
 def local_model_path(name: str, revision: str | None = None, cache: str | None = None) -> Path:

@@ -113,6 +113,18 @@ def test_draft_models_weights_are_read_where_its_own_loader_reads_them(base, tmp
         revision("law", "dummy")
 
 
+@pytest.mark.parametrize("engine", [vllm, sglang])
+def test_weights_in_a_subfolder_that_a_model_loads_count_and_others_do_not(base, engine):
+    encoder = written(base / "whisper-large-v3/model.safetensors", "an encoder")
+    before = engine(base)
+    written(base / "checkpoint-100/model.safetensors", "an earlier checkpoint")
+    assert engine(base) == before
+
+    written(encoder, "a fine-tuned encoder")
+
+    assert engine(base) != before
+
+
 def test_weights_of_ultravoxs_language_model_count(base, tmp_path):
     tower = save_model(tmp_path / "tower")
     config = Fields(to_dict=lambda: {"model_type": "ultravox", "text_model_id": str(tower)})

@@ -1,10 +1,12 @@
 """Each vLLM release has what kvmesh reads and wraps in order to know an engine's weights."""
 
+import fnmatch
 import re
 
 import pytest
 
 from kvmesh.engines.vllm.weight_watch import ENGINE_CALLS, POLLED_WORKER_CALL, UPDATE_CALLS
+from kvmesh.engines.weights import SUBFOLDERS
 from tests.mesh.engines.engine_source import every_release
 
 USED = {
@@ -49,3 +51,15 @@ def test_release_has_every_name(release):
 def test_engine_core_makes_no_frequent_worker_call_that_would_cost_a_checksum(release):
     calls = re.findall(r'self\.collective_rpc\(\s*"(\w+)"', (release.folder / "v1/engine/core.py").read_text())
     assert {*calls} <= RARE_WORKER_CALLS | {POLLED_WORKER_CALL}
+
+
+@every_release("vllm", "sglang")
+def test_models_load_weights_from_no_unknown_subfolder(release):
+    models = (
+        text for path, text in release.texts.items() if "models" in path.parts and "multimodal_gen" not in path.parts
+    )
+    loaders = "".join(text for text in models if "secondary_weights" in text or "allow_patterns_overrides" in text)
+    patterns = re.findall(r'subfolder="([^"]+)"', loaders) + re.findall(r'"([^"/ ]+)/\*\.safetensors"', loaders)
+
+    assert patterns
+    assert [pattern for pattern in patterns if not fnmatch.filter(SUBFOLDERS, pattern)] == []
