@@ -6,7 +6,8 @@ Anything that affects the KV cache must change the namespace. So a model shares 
   a broadcast of new weights). This reads them once, as a forward pass does: while chunks are loaded, and again before
   chunks are published.
 - *Code* is known if it is part of transformers or PyTorch: see `known_code`. With other code the user must set a
-  `revision`, which stands for code and weights. If the model is changed after that, it is not shared.
+  `revision`, which stands for code and weights. If the model is changed after that, it is not shared. Its weights are
+  not read then: only the writes that PyTorch counts are noticed, such as an optimizer's step or `load_state_dict`.
 - *Configuration and settings* always count, also beside a `revision`.
 
 The attention implementation (eager, sdpa, flash) and the kernels that transformers loads are *not* part of the
@@ -55,6 +56,7 @@ class ModelIdentity:
         self._tenant = tenant
         self._chunk_tokens = chunk_tokens
         self._form = form_of(model)
+        self._writes = _writes_of(model)
         self._unsupported: str | None = None
         self._weights: Any = None
         self._has_warned = False
@@ -72,9 +74,9 @@ class ModelIdentity:
             return reason
 
         form = form_of(self._model)
+        if self._revision is not None and (form != self._form or self._was_written()):
+            return "the model was changed after its revision was set: create a MeshModel with a new revision"
         if form != self._form:
-            if self._revision is not None:
-                return "the model was changed after its revision was set: create a MeshModel with a new revision"
             self._unsupported = None
             try:
                 self._inspect()
@@ -90,12 +92,17 @@ class ModelIdentity:
         return self.space
 
     def update_if_weights_changed(self) -> bool:
-        """If the weights have changed since the namespace was made, make a new one. Returns whether they have."""
-        if self._revision is not None or self._weights == weights_digest(self._model):
+        """Whether the weights have changed since the namespace was made. Without a revision, makes a new one then."""
+        if self._revision is not None:
+            return self._was_written()
+        if self._weights == weights_digest(self._model):
             return False
         log.info("the weights of %s changed, so its KV cache gets a new namespace", self._name)
         self._make_space()
         return True
+
+    def _was_written(self) -> bool:
+        return self._writes != _writes_of(self._model)
 
     def _inspect(self) -> None:
         self.geometry = inspect_model(self._model)
@@ -172,6 +179,14 @@ def _settings(module: Any) -> list[tuple[str, Any]]:
 
 
 # --- the weights ---
+def _writes_of(model: Any) -> list[tuple[int, int]]:
+    """Changes when a parameter is replaced, or written in a way that PyTorch counts. It launches no kernel."""
+    return [
+        (id(weight), 0 if weight.is_inference() else weight._version)  # noqa: SLF001 - no public API
+        for weight in model.parameters()
+    ]
+
+
 def fingerprint(model: Any) -> str:
     """A 32-digit hex hash of the code, the settings and all bytes of the weights of `model`.
 

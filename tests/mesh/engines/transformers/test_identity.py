@@ -137,6 +137,33 @@ def test_explicit_revision_covers_weights_but_not_settings() -> None:
         assert engine_of(mesh, changed, revision="v1").space != names[1], change
 
 
+def train(model: Any) -> None:
+    model(prompt(8, 0), labels=prompt(8, 0)).loss.backward()
+    torch.optim.AdamW(model.parameters(), lr=0.1).step()
+
+
+UPDATES: dict[str, Callable[[Any], Any]] = {
+    "a training step": train,
+    "load_state_dict": lambda model: model.load_state_dict(make_llama(seed=2).state_dict()),
+    "new parameters": lambda model: model.load_state_dict(make_llama(seed=2).state_dict(), assign=True),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("revision", [None, "v1"])
+@pytest.mark.parametrize("update", UPDATES)
+def test_updated_model_neither_loads_nor_saves_under_its_old_name(update: str, revision: str | None) -> None:
+    mesh = MeshStandIn()
+    updated, peer = (engine_of(mesh, make_llama(seed=1), revision=revision) for _ in range(2))
+    ask(peer)
+    assert ask(updated).tokens_reused == 4 * CHUNK
+
+    UPDATES[update](updated.model)
+    assert ask(updated).tokens_reused == 0
+    ask(updated, seed=2)
+    assert ask(peer, seed=2).tokens_reused == 0
+
+
 def another(function: Any) -> Any:
     return lambda *args, **kwargs: function(*args, **kwargs)
 
