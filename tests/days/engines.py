@@ -17,6 +17,7 @@ from aiohttp import web
 from kvmesh.protocol.prompt_tags import SGLANG_0_HEADER, VLLM_HEADER
 from tests.mesh.engines.sglang import scheduler as sglang_scheduler
 from tests.mesh.engines.sglang import support as sglang
+from tests.mesh.engines.sglang.weights import Rank
 from tests.mesh.engines.vllm.configs import Layer, attention, cache_config_of, config_of
 from tests.mesh.engines.vllm.engine_core import EngineCore
 from tests.mesh.engines.vllm.interface import CONNECTOR, BlockPool
@@ -230,6 +231,8 @@ class Sglang(Engine):
             {"revision": "1", "model": "qwen"} | self.settings | settings, dcp_size=1 + refuses
         )
         self.storage = MeshStorage(config)
+        self.rank = Rank()
+        self.storage._spaces._watch = self.rank.watch  # in a real process, all backends have the same
         self.storage.register_mem_pool_host(pool or sglang.host_pool("page_first"))
         self.scheduler = sglang_scheduler.Scheduler(self.storage)
         self.scheduler.hooks.activate()
@@ -243,7 +246,7 @@ class Sglang(Engine):
         self.scheduler.pause_state.paused = is_paused
 
     def update_weights(self, _version):
-        self.storage._spaces.weights_changed()
+        self.rank.update()
 
     def open_request(self, body=None, headers=None):
         body = body or {"prompt": "open"}

@@ -103,6 +103,7 @@ def main():
     assert not is_torchvision_available()
     sys.meta_path.insert(0, EmptyPackages())
 
+    from sglang.srt import plugins
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
     from sglang.srt.mem_cache.pool_host import base, common, mha
 
@@ -115,6 +116,8 @@ def main():
     common._cuda_host_register = lambda *_, **__: None
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # by default SGLang requires 10 GiB of RAM to stay free
 
+    # A spawned process, as SGLang starts them, loads the plugins anew.
+    os.register_at_fork(after_in_child=lambda: setattr(plugins, "_plugins_loaded", False))
     multiprocessing.set_start_method("fork")
     multiprocessing.set_start_method = lambda *_, **__: None
     runpy.run_module("sglang.launch_server", run_name="__main__")

@@ -17,6 +17,7 @@ from tests.support.ports import free_port
 from tests.vllm.servers import REQUEST_TIMEOUT_S, Answer, Server
 
 PAGE = 64
+STORAGE = "/hicache/storage-backend"
 ADMIN_KEY = "test-admin"
 """The servers' ``--admin-api-key``, which SGLang 1.0 requires for weight updates."""
 CPU_FLAGS = ("--device=cpu", "--attention-backend=torch_native", "--dtype=float32", "--max-total-tokens=8192")
@@ -77,12 +78,23 @@ class SGLang(Server):
         logprobs = [entry[0] for entry in info["output_token_logprobs"]]
         return Answer(answer["output_ids"], 0.0, info["cached_tokens"], "length", logprobs)
 
-    def call(self, path, **fields):
+    def call(self, path, method="POST", **fields):
         headers = {"Content-Type": "application/json", "Authorization": f"Bearer {ADMIN_KEY}"}
-        request = urllib.request.Request(self.url + path, json.dumps(fields).encode(), headers)
+        request = urllib.request.Request(self.url + path, json.dumps(fields).encode(), headers, method=method)
         with urllib.request.urlopen(request, timeout=REQUEST_TIMEOUT_S) as response:
             text = response.read().decode()
         return json.loads(text) if text.startswith("{") else text
+
+    def attach(self, socket, **settings):
+        """Attach kvmesh's backend to a running server."""
+        config = BACKEND | settings | {"socket": str(socket), "deadline_s": 10}
+        self.call(
+            STORAGE,
+            method="PUT",
+            hicache_storage_backend="dynamic",
+            hicache_storage_backend_extra_config_json=json.dumps(config),
+            hicache_storage_prefetch_policy="wait_complete",
+        )
 
     def stop(self):
         self._end(super().stop)

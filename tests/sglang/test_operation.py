@@ -66,7 +66,8 @@ def test_pause_is_no_problem(host):
 
 
 def test_weight_update_is_a_warning_with_the_backends_remedy(host):
-    assert host.server.call("/update_weights_from_disk", model_path=str(host.model))["success"]
+    other = save_model(host.folder / "other", 1)
+    assert host.server.call("/update_weights_from_disk", model_path=str(other))["success"]
 
     [problem] = wait_until(host.mesh.problems, 10, "it is reported")
     assert (problem["cause"], problem["alerts"]) == ("connector_warning", False)

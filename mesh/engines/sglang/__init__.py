@@ -19,7 +19,12 @@ Each process of SGLang makes one backend, and calls it from threads of its own.
     clears.py        counts how many times the storage was cleared on this node
     identity.py      what a page's bytes depend on
     arguments.py     warns of server arguments that cost hits
-    updates.py       notices that the engine's weights were replaced
+    plugin.py        runs before SGLang loads the model
+    model_files.py   checks that the model's files are those that were loaded
+    updates.py       hooks the calls that may change the weights
+    weight_watch.py  decides whether the weights still have their name
+    rank_weights.py  takes the checksums of one rank's weights
+    ranks.py         tells the other ranks
     steps.py         watches the scheduler's queue and requests
     reports.py       reports them to the agent, for routers and statistics
 

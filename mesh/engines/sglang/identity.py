@@ -16,7 +16,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -39,6 +39,7 @@ EXTRA_CONFIG = "the storage backend's extra config"
 """The wording that error and log messages use for ``--hicache-storage-backend-extra-config``."""
 PAGE = "page"
 """The name of the one tensor in each of SGLang's chunks."""
+CONFIG_FILE = "config.json"
 
 _SETTINGS = COMMON | {"engine_url": str}
 _SGLANG_SETTINGS = frozenset(
@@ -89,6 +90,33 @@ class ServedModel:
     """The values of `_V4_FIELDS`."""
 
 
+class WeightSource(NamedTuple):
+    """Where SGLang loads the weights of a model or a draft model from."""
+
+    name: str
+    hub_revision: str | None
+    download_dir: str | None
+    load_format: str
+
+    def path(self) -> Path:
+        """The file or folder on this machine. Raises `OSError`."""
+        return local_model_path(self.name, self.hub_revision, self.download_dir)
+
+
+def target_source(args: Any) -> WeightSource:
+    """The source of the served model. `args`: SGLang's `ServerArgs`."""
+    return WeightSource(args.model_path, args.revision, args.download_dir, args.load_format)
+
+
+def draft_source(args: Any) -> WeightSource | None:
+    """The source of the draft model; None if there is none, or its weights are in the served model's files."""
+    path = args.speculative_draft_model_path
+    if not (args.speculative_algorithm and path):
+        return None
+    load_format = getattr(args, "speculative_draft_load_format", None) or args.load_format
+    return WeightSource(path, args.speculative_draft_model_revision, args.download_dir, load_format)
+
+
 def settings(extra: Mapping[str, Any], notices: Notices) -> dict[str, Any]:
     """kvmesh's settings, from ``--hicache-storage-backend-extra-config``. Raises `ValueError`.
 
@@ -136,10 +164,10 @@ def model_of(args: Any, *, name: str | None = None, revision: str | None = None)
         _check_identified_by_files(args)
 
     computation = _computation(args, config)
-    if revision is None and (code := code_fingerprint(_foreign_code(args))):
+    if revision is None and (code := code_fingerprint(foreign_code(args))):
         computation["code"] = code
 
-    weights = revision or _loaded_weights(args, args.model_path, args.revision, args.load_format)
+    weights = revision or _loaded_weights(target_source(args))
     v4_arguments = " ".join(str(getattr(args, field, None)) for field in _V4_FIELDS)
     return ServedModel(name, f"{weights}-{config_fingerprint(computation)}", _draft(args, revision), v4_arguments)
 
@@ -155,16 +183,18 @@ def _check_identified_by_files(args: Any) -> None:
     """Raises `FileNotFoundError` if weights or code come from elsewhere than the model's files."""
     if '"pattern"' in str(getattr(args, "model_loader_extra_config", "")):
         raise FileNotFoundError("a pattern in --model-loader-extra-config selects the weight files")
+    if getattr(args, "weight_cache_mode", "off") != "off":
+        raise FileNotFoundError("with --weight-cache-mode, a daemon has loaded the weights at an unknown time")
     for field in _FROM_ELSEWHERE:
         if getattr(args, field, None):
             raise FileNotFoundError(f"with --{field.replace('_', '-')}, the model's files do not identify it")
 
 
-def _loaded_weights(args: Any, name: str, hub_revision: str | None, load_format: str) -> str:
-    """The fingerprint of the weights that SGLang has loaded for the model `name`. Raises `OSError`."""
-    if load_format not in _FROM_FILES:
-        raise FileNotFoundError(f"load_format is {load_format}: the weights do not come from the model's files")
-    return weights_fingerprint(local_model_path(name, hub_revision, args.download_dir), load_format)
+def _loaded_weights(source: WeightSource) -> str:
+    """The fingerprint of the weights that SGLang has loaded from `source`. Raises `OSError`."""
+    if source.load_format not in _FROM_FILES:
+        raise FileNotFoundError(f"load_format is {source.load_format}: the weights do not come from the model's files")
+    return weights_fingerprint(source.path(), source.load_format)
 
 
 def _computation(args: Any, config: Mapping[str, Any]) -> dict[str, Any]:
@@ -190,7 +220,7 @@ def _computation(args: Any, config: Mapping[str, Any]) -> dict[str, Any]:
         computation["scales"] = Path(args.quantization_param_path).read_text()
 
     # SGLang's page names cover only the name that a LoRA adapter has on this machine, not its weights.
-    adapters = _adapters(args.lora_paths).items()
+    adapters = adapter_paths(args.lora_paths).items()
     computation["adapters"] = sorted([name, adapter_fingerprint(local_model_path(path))] for name, path in adapters)
     return computation
 
@@ -315,17 +345,16 @@ def _rocm_fp8_dtype() -> str:
 
 def _config(args: Any) -> dict[str, Any]:
     """The model's config.json. Empty for a single file, which contains its configuration."""
-    path = local_model_path(args.model_path, args.revision, args.download_dir)
+    path = target_source(args).path()
     if path.is_file():
         return {}
-    config: dict[str, Any] = json.loads((path / "config.json").read_bytes())
+    config: dict[str, Any] = json.loads((path / CONFIG_FILE).read_bytes())
     return config
 
 
-def _foreign_code(args: Any) -> set[Path]:
+def foreign_code(args: Any) -> set[Path]:
     """The files of the model's code that is not SGLang's: its own, and those of packages that add models."""
-    path = local_model_path(args.model_path, args.revision, args.download_dir)
-    files = model_code(path) if args.trust_remote_code else set()
+    files = model_code(target_source(args).path()) if args.trust_remote_code else set()
     for variable in _PACKAGES:
         if package := os.environ.get(variable):
             files |= package_code(package, "sglang")
@@ -337,15 +366,12 @@ def _draft(args: Any, revision: str | None) -> str:
     if not args.speculative_algorithm:
         return ""
 
-    path = args.speculative_draft_model_path
-    weights = revision or "its own"
-    if path and revision is None:
-        load_format = getattr(args, "speculative_draft_load_format", None) or args.load_format
-        weights = _loaded_weights(args, path, args.speculative_draft_model_revision, load_format)
+    source = draft_source(args)
+    weights = revision or (_loaded_weights(source) if source else "its own")
     return f"{args.speculative_algorithm} {weights}"
 
 
-def _adapters(given: Any) -> dict[str, str]:
+def adapter_paths(given: Any) -> dict[str, str]:
     """The paths in ``--lora-paths`` by the names of the adapters. SGLang accepts and keeps them in several forms."""
     if isinstance(given, Mapping):
         return {str(name): str(getattr(adapter, "lora_path", adapter)) for name, adapter in given.items()}

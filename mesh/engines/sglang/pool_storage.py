@@ -316,7 +316,7 @@ class PoolStorage:
             if loaded.error is not None:
                 self._log(loaded.error)
 
-            if loaded.count:
+            if loaded.count and space == self.space():  # the weights may have changed during the load
                 seconds = time.monotonic() - start
                 self.load_s_per_token = seconds / (loaded.count * self.pages.page_tokens)
                 self._backend.stats.loads.append((loaded.count, seconds, loaded.count * self.pages.page_bytes))

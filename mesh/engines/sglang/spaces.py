@@ -1,8 +1,7 @@
 """The namespaces of one SGLang engine, and when they change.
 
-Nothing is found or saved until the weights were read. If weights are replaced in the running engine, no other engine is
-known to have the same ones. From then on the engine shares only with itself, until it is started again or the backend
-is attached again with a `revision`. Clearing the storage changes the namespaces too, also across restarts
+Nothing is found or saved until the weights were read. While the engine may have other weights than its name means
+(`weight_watch`), it shares only with itself. Clearing the storage changes the namespaces too, also across restarts
 (`clears`).
 
 Thread-safe.
@@ -19,6 +18,7 @@ from pathlib import Path
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.sglang import clears
 from kvmesh.engines.sglang.identity import EXTRA_CONFIG, ServedModel
+from kvmesh.engines.sglang.weight_watch import WeightWatch
 from kvmesh.engines.weights import RevisionReader
 from kvmesh.keys.namespace import Namespace
 
@@ -26,10 +26,12 @@ from kvmesh.keys.namespace import Namespace
 class PoolSpaces:
     """Builds and caches the namespaces of an engine's pools. `find` identifies its model (`identity.model_of`)."""
 
-    def __init__(self, find: Callable[[], ServedModel], notices: Notices, tenant: str = "") -> None:
+    def __init__(
+        self, find: Callable[[], ServedModel], notices: Notices, tenant: str = "", watch: WeightWatch | None = None
+    ) -> None:
         self._notices = notices
-        self.weights = ""
-        """A suffix of the revision, which changes with each weight update."""
+        self._watch = watch
+        self._last_weights = ""
         self._clears = 0
         self._clears_path: Path | None = None
         self._lock = threading.Lock()
@@ -50,7 +52,7 @@ class PoolSpaces:
         if model is None:
             return None
 
-        change = self.weights
+        change = self.weights()
         if self._clears:
             change += f" cleared {self._clears}"
 
@@ -59,13 +61,24 @@ class PoolSpaces:
             space = self._known[pool, change] = make(replace(model, revision=model.revision + change))
         return space
 
-    def weights_changed(self) -> None:
-        """Switch to private namespaces: the weights were replaced by unknown ones."""
-        remedy = 'restart the engine, or attach the backend again with the same new "revision" on all replicas'
-        self._notices.set_private("the weights were updated", remedy)
+    def weights(self) -> str:
+        """A suffix of the revision: empty while the engine shares with others, else private to its present weights."""
+        if self._watch is None:
+            return ""
 
-        self.weights = f" changed {uuid.uuid4().hex}"
-        self._known.clear()
+        with self._lock:  # so that the latest answer sets the notice
+            objection = self._watch.objection()
+            if objection is None:
+                weights = ""
+                self._notices.end_private()
+            else:
+                weights = f" changed {self._watch.private_name}"
+                self._notices.set_private(*objection)
+
+            if weights != self._last_weights:
+                self._last_weights = weights
+                self._known.clear()
+        return weights
 
     def clear(self) -> None:
         """Hide all pages saved so far. Engines with the same clear count still share pages."""

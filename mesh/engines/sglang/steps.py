@@ -1,7 +1,7 @@
 """Watches the queue, the prefill time and the requests of SGLang's scheduler, which storage backends cannot see.
 
-Four of its methods are hooked, as in `updates`. The hooks run in the scheduler's thread. They read a few attributes,
-pass plain values to a `reports.Reporter`, and never raise.
+Four of its methods are hooked (``sglang/srt/plugins``). The hooks run in the scheduler's thread. They read a few
+attributes, pass plain values to a `reports.Reporter`, and never raise.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import msgspec
 from kvmesh.engines.hints import Hint, hint_in, marks_warm_up
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.sglang.labels import PageLabels, RunningRequest
+from kvmesh.engines.sglang.plugin import SCHEDULER_MODULE
 from kvmesh.engines.sglang.reports import EngineLoad, FinishedRequest, Prompt, Reporter, StartedRequest, TaggedRequest
 from kvmesh.engines.sglang.salts import PageSalts
 from kvmesh.keys.prompts import page_seed
@@ -36,7 +37,6 @@ LISTEN_S: Final = 60.0
 """The API server listens within this time of the scheduler's first step, and before its first request."""
 NOTICED_S: Final = 8.0
 """By then the routers' health checks have found that it listens."""
-_MODULE: Final = "sglang.srt.managers.scheduler"
 _HEALTH_CHECK: Final = "HEALTH_CHECK"
 """The id prefix of SGLang's own requests for ``/health``."""
 
@@ -324,7 +324,7 @@ _hooked: set[str] = set()
 
 def watch(watcher: StepWatcher) -> None:
     """Activate `watcher` for as long as it lives, if this process has a scheduler."""
-    if _MODULE not in sys.modules:
+    if SCHEDULER_MODULE not in sys.modules:
         return
 
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
@@ -337,7 +337,7 @@ def watch(watcher: StepWatcher) -> None:
     }
     try:
         for name in hooks.keys() - _hooked:
-            target = f"{_MODULE}.Scheduler.{name}"
+            target = f"{SCHEDULER_MODULE}.Scheduler.{name}"
             pkgutil.resolve_name(target)
             HookRegistry.register(target, *hooks[name])
             _hooked.add(name)

@@ -25,7 +25,7 @@ from sglang.version import __version__
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.releases import warn_if_untested
-from kvmesh.engines.sglang import identity, steps
+from kvmesh.engines.sglang import identity, model_files, steps, updates
 from kvmesh.engines.sglang.arguments import warn_of_arguments, warn_of_page_size
 from kvmesh.engines.sglang.identity import KV
 from kvmesh.engines.sglang.labels import PageLabels
@@ -33,7 +33,6 @@ from kvmesh.engines.sglang.memory import HostPages
 from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
 from kvmesh.engines.sglang.reports import Reporter, Serving
 from kvmesh.engines.sglang.spaces import PoolSpaces
-from kvmesh.engines.sglang.updates import call_after_updates
 from kvmesh.fetch.load_choice import lengths_worth_loading
 from kvmesh.fetch.price import prefix_costs_s
 from kvmesh.keys.namespace import Namespace
@@ -70,7 +69,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         self._backend = Backend(
             self._link,
             self._settings.get("deadline_s"),
-            lambda: self._spaces.weights,
+            lambda: self._spaces.weights(),
             lambda: self._steps.is_active,
             labels=PageLabels(self._host_pages),
         )
@@ -81,9 +80,10 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         self._is_off = False
         """True after `close`, and if one of the pools cannot be shared."""
 
-        self._spaces = PoolSpaces(self._find_model, self._notices, self._settings.get("tenant", ""))
-        if call_after_updates(self._spaces.weights_changed, self._notices) and "revision" not in self._settings:
-            self._spaces.weights_changed()  # an earlier update left the model's files outdated
+        self._watch = updates.watch_caller()
+        if self._watch is not None:
+            self._watch.use_name(self._settings.get("revision"))
+        self._spaces = PoolSpaces(self._find_model, self._notices, self._settings.get("tenant", ""), self._watch)
 
         is_first = _is_first_rank(storage_config)
         if is_first:
@@ -213,7 +213,12 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         args = get_server_args()
         if _is_first_rank(self._config):
             warn_of_arguments(args, self._notices, has_url=bool(self._settings.get("engine_url")))
-        return identity.model_of(args, name=self._settings.get("model"), revision=self._settings.get("revision"))
+
+        revision = self._settings.get("revision")
+        model = identity.model_of(args, name=self._settings.get("model"), revision=revision)
+        if self._watch is not None:
+            model_files.check(args, has_revision=revision is not None, is_attached_late=self._watch.is_attached_late)
+        return model
 
     def _add(self, name: str, host_pool: Any) -> None:
         try:
@@ -243,7 +248,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         return {} if self._is_off else dict(self._pools)
 
     def _pool(self, name: str) -> PoolStorage:
-        return self._no_pool if self._is_off else self._pools.get(name, self._no_pool)
+        is_blind = self._watch is not None and self._watch.is_blind
+        return self._no_pool if self._is_off or is_blind else self._pools.get(name, self._no_pool)
 
     def _usable_lengths(self, keys: Sequence[str], transfers: Iterable[Any]) -> list[int]:
         """The prefix lengths, in pages, that all pools can serve, up to the length that saves the most time.

@@ -1,82 +1,77 @@
-"""Detects weight updates in a running SGLang engine, which does not report them to storage backends.
+"""Connects a `WeightWatch` to SGLang's scheduler, which tells a storage backend of no update.
 
-SGLang lets plug-ins hook any of its functions (``sglang/srt/plugins``). These are hooked:
-
-- The last function of each code path that replaces weights. Most paths have just flushed the cache at that point. So
-  pages saved earlier belong to the old weights, and pages saved later to the new ones.
-- The function that flushes the cache. If weights are written without SGLang (RDMA), the cache may be flushed later.
-  Until then pages of the old weights are still saved.
+However a trainer writes the weights, it calls the scheduler: to update them, to flush the cache, to resume. So the
+watch wraps each request to the scheduler that is not known to be harmless, and each flush, which may come later than
+its request. SGLang's `HookRegistry` is not used: it ignores a late hook on a function that another plugin has hooked.
 """
 
 from __future__ import annotations
 
-import pkgutil
-import weakref
+import inspect
+import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
-from kvmesh.engines.notices import Notices
+from kvmesh.engines.sglang.plugin import SCHEDULER_MODULE
+from kvmesh.engines.sglang.rank_weights import RankWeights
+from kvmesh.engines.sglang.ranks import ranks_of_process
+from kvmesh.engines.sglang.weight_watch import WeightWatch
 
-_UPDATER = "sglang.srt.managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager"
-_UPDATED = (f"{_UPDATER}.flush_cache_after_weight_update", f"{_UPDATER}.end_weight_update")
-_EMPTIED = "sglang.srt.managers.cache_controller.HiCacheController.reset"
+HARMLESS_REQUESTS: Final = frozenset(
+    {
+        "TokenizedGenerateReqInput", "TokenizedEmbeddingReqInput", "BatchTokenizedGenerateReqInput",
+        "BatchTokenizedEmbeddingReqInput", "AbortReq", "OpenSessionReqInput", "CloseSessionReqInput",
+        "ReleaseUocrDocReqInput", "GetInternalStateReq", "GetHiCacheL3LayoutReq", "GetWeightsByNameReqInput",
+        "LoadLoRAAdapterReqInput", "LoadLoRAAdapterFromTensorsReqInput", "UnloadLoRAAdapterReqInput",
+        "AttachHiCacheStorageReqInput", "DetachHiCacheStorageReqInput", "ClearHiCacheReqInput",
+        "AddExternalCorpusReqInput", "RemoveExternalCorpusReqInput", "ListExternalCorporaReqInput",
+        "PauseGenerationReqInput", "ExpertDistributionReq", "ProfileReq", "ShutdownReq",
+    }
+)  # fmt: skip
+"""They neither change weights nor end an update. Any other request costs one checksum."""
 
-
-class _Updates:
-    """The process-wide state of weight update detection: whether an update was seen, and whom to notify."""
-
-    def __init__(self) -> None:
-        self.seen = False
-        """Whether the weights have been replaced in this process."""
-        self.hooked = False
-        self.error = ""
-        """Why the hooks could not be installed."""
-        self.listeners: list[weakref.WeakMethod[Callable[[], None]]] = []
-
-    def updated(self, result: Any, *_: Any, **__: Any) -> None:
-        # An update that fails may have written some weights, unless it never began.
-        if "no weight-update session" not in str(getattr(result, "message", "")):
-            self.seen = True
-            self.emptied()
-
-    def emptied(self, *_: Any, **__: Any) -> None:
-        if not self.seen:
-            return
-        for reference in self.listeners:
-            listener = reference()
-            if listener is not None:
-                listener()
+_watch: WeightWatch | None = None
 
 
-_updates = _Updates()
+def watch(scheduler: Any) -> WeightWatch:
+    """The watch of this process's `scheduler`, which has loaded its model. The first call starts it."""
+    global _watch  # it outlives the backends
+    if _watch is None:
+        _watch = WeightWatch(RankWeights(scheduler), ranks_of_process)
+        try:
+            _add_hooks(_watch)
+        except Exception as error:  # noqa: BLE001 - other releases may fail in any way
+            _watch.give_up(error)
+    return _watch
 
 
-def call_after_updates(listener: Callable[[], None], notices: Notices) -> bool:
-    """Register the bound method `listener`, by weak reference, to be called whenever saved pages may be stale: after a
-    weight update, and after each later cache flush.
+def watch_caller() -> WeightWatch | None:
+    """`watch` the scheduler that is creating a backend. None if this process has no scheduler, and so no weights."""
+    if _watch is not None or SCHEDULER_MODULE not in sys.modules:
+        return _watch
 
-    Returns whether weights were already replaced since this was first called in this process.
-    """
-    if not _updates.hooked:
-        _updates.hooked = True
-        _add_hooks()
-    if _updates.error:
-        reason = f"kvmesh cannot detect weight updates in this engine ({_updates.error})"
-        notices.warn(reason, "restart it after each one")
-
-    _updates.listeners = [known for known in _updates.listeners if known() is not None]
-    _updates.listeners.append(weakref.WeakMethod(listener))
-    return _updates.seen
+    # SGLang passes a backend no reference to it. If none is found, the watch fails and says so.
+    callers = (caller.frame.f_locals.get("self") for caller in inspect.stack(context=0))
+    scheduler_class = sys.modules[SCHEDULER_MODULE].Scheduler
+    return watch(next((caller for caller in callers if isinstance(caller, scheduler_class)), None))
 
 
-def _add_hooks() -> None:
-    from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+def _add_hooks(weights: WeightWatch) -> None:
+    from sglang.srt.managers.cache_controller import HiCacheController
+    from sglang.srt.managers.scheduler import TypeBasedDispatcher  # its own module differs between releases
 
-    hooks = {**dict.fromkeys(_UPDATED, _updates.updated), _EMPTIED: _updates.emptied}
-    try:
-        for target, hook in hooks.items():
-            pkgutil.resolve_name(target)
-            HookRegistry.register(target, hook, HookType.AFTER)
-        HookRegistry.apply_hooks()
-    except Exception as error:  # noqa: BLE001 - other releases may fail in any way
-        _updates.error = repr(error)
+    dispatch: Callable[..., Any] = TypeBasedDispatcher.__call__
+    reset: Callable[..., None] = HiCacheController.reset
+
+    def dispatch_and_look(dispatcher: Any, request: Any) -> Any:
+        if type(request).__name__ in HARMLESS_REQUESTS:
+            return dispatch(dispatcher, request)
+        with weights.call():
+            return dispatch(dispatcher, request)
+
+    def reset_and_look(controller: Any) -> None:
+        reset(controller)
+        weights.flushed()
+
+    TypeBasedDispatcher.__call__ = dispatch_and_look
+    HiCacheController.reset = reset_and_look

@@ -102,7 +102,8 @@ READ = {
         Read("DSAIndexerPoolHost HostKVCache", "storage_pages_per_key", since=(1,)),
         Read("MambaPoolHost", "temporal_dtype"),
         Read("UnifiedRadixCache", "tree_core"),
-        Read("EndWeightUpdateReqOutput", "message"),
+        Read("ServerArgs Model", "weight_cache_mode"),
+        Read("Scheduler", "weight_updater"),
     ],
 }
 

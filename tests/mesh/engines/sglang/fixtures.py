@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from tests.mesh.engines.sglang import support as engine
+from tests.mesh.engines.sglang.weights import Rank
 from tests.support.agents import LocalAgents
 
 if True:  # import this after `support`, which stubs SGLang if it is not installed
-    from kvmesh.engines.sglang import MeshStorage, updates
+    from kvmesh.engines.sglang import MeshStorage, model_files, updates
 
 Attach = Callable[..., Any]
 """``attach(agent, pool, **overrides)`` creates a storage backend and registers its host KV pool, as SGLang does."""
@@ -24,10 +25,18 @@ def model(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
+def rank(model: Path, monkeypatch: pytest.MonkeyPatch) -> Rank:
+    """Give this process a scheduler that has loaded `model`. All backends that are attached later belong to it."""
+    loaded = Rank()
+    monkeypatch.setattr(updates, "_watch", loaded.watch)
+    monkeypatch.setattr(model_files, "_before_load", None)
+    model_files.record(engine.server_args(model))
+    return loaded
+
+
+@pytest.fixture
 def attach(agents: LocalAgents, model: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Attach]:
     backends: list[Any] = []
-    # Clear the process-wide flag that records a weight update; monkeypatch restores it after the test.
-    monkeypatch.setattr(updates._updates, "seen", False)
     monkeypatch.setenv("XDG_STATE_HOME", str(model.parent / "state"))
 
     def make(agent: str, pool: Any, *, args: Any = None, extra: dict[str, Any] | None = None, **config: Any) -> Any:

@@ -10,11 +10,9 @@ import hashlib
 import importlib
 import importlib.metadata
 import json
-import pkgutil
 import sys
 import threading
 import warnings
-from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -22,7 +20,6 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import torch
 
@@ -79,50 +76,6 @@ class _Metrics:
     backup_bandwidth: list[float] = field(default_factory=list)
 
 
-class _Updater:
-    """A stub of SGLang's weight updater, with the two methods through which all weight updates finish."""
-
-    def flush_cache_after_weight_update(self, request: Any, success: bool, message: str) -> tuple[bool, str]:
-        return success, message
-
-    def end_weight_update(self, request: Any) -> Any:
-        if self._session is None:
-            return SimpleNamespace(success=False, message="no weight-update session is open")
-        return SimpleNamespace(success=True, message="Success")
-
-
-class _Controller:
-    """A stub of `HiCacheController`, which calls the storage backend."""
-
-    def reset(self) -> None:
-        """SGLang resets the controller when it flushes its KV cache. The stub does nothing."""
-
-
-class _Hooks:
-    """A stub of SGLang's `HookRegistry`. It supports only hooks that run after a method."""
-
-    waiting: list[tuple[str, Callable[..., Any]]] = []  # noqa: RUF012 - one hook list per process, as in SGLang
-
-    @classmethod
-    def register(cls, target: str, hook: Callable[..., Any], _: Any) -> None:
-        cls.waiting.append((target, hook))
-
-    @classmethod
-    def apply_hooks(cls) -> None:
-        for target, hook in cls.waiting:
-            owner = pkgutil.resolve_name(target.rpartition(".")[0])
-            name = target.rpartition(".")[2]
-            original = getattr(owner, name)
-
-            def around(*args: Any, _original: Any = original, _hook: Any = hook) -> Any:
-                result = _original(*args)
-                replaced = _hook(result, *args)
-                return result if replaced is None else replaced
-
-            setattr(owner, name, around)
-        cls.waiting.clear()
-
-
 class _Pool:
     """A stub of SGLang's host pool for multi-head attention."""
 
@@ -174,14 +127,8 @@ def _stand_in() -> None:
             "PoolTransferResult": _Result,
         },
         "sglang.srt.runtime_context": {"get_server_args": None},
-        "sglang.srt.plugins": {},
-        "sglang.srt.plugins.hook_registry": {"HookRegistry": _Hooks, "HookType": SimpleNamespace(AFTER="after")},
         "sglang.srt.observability": {},
         "sglang.srt.observability.metrics_collector": {"StorageMetrics": _Metrics},
-        "sglang.srt.managers": {},
-        "sglang.srt.managers.cache_controller": {"HiCacheController": _Controller},
-        "sglang.srt.managers.scheduler_components": {},
-        "sglang.srt.managers.scheduler_components.weight_updater": {"SchedulerWeightUpdaterManager": _Updater},
     }
     for name, content in contents.items():
         module = ModuleType(name)
@@ -215,7 +162,7 @@ if REAL:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # SGLang's kernel modules warn that there is no GPU
         _without_torchvision()
-        for name in ("managers.scheduler_components.weight_updater", "mem_cache.pool_host.mha"):
+        for name in ("managers.cache_controller", "mem_cache.pool_host.mha"):
             importlib.import_module(f"sglang.srt.{name}")
 else:
     _stand_in()
@@ -331,43 +278,3 @@ def weights_read() -> None:
     for thread in threading.enumerate():
         if thread.name == "kvmesh-weights":
             thread.join(10)
-
-
-def _updater() -> Any:
-    from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager as Updater
-
-    updater = object.__new__(Updater)
-    updater.flush_cache = lambda empty_cache: True
-    updater.tp_worker = SimpleNamespace(weight_update_runners=list)
-    updater.scheduler = SimpleNamespace(wait_for_launched_forward=lambda: None)
-    updater.draft_worker = updater.tp_cpu_group = updater._session = None
-    return updater
-
-
-def replace_weights() -> None:
-    """Simulate a weight update by calling `flush_cache_after_weight_update`, the last step of most of
-    SGLang's update methods."""
-    request = SimpleNamespace(flush_cache=True, torch_empty_cache=False)
-    assert _updater().flush_cache_after_weight_update(request, True, "done") == (True, "done")
-
-
-def replace_weights_by_rdma(*, begun: bool = True) -> bool:
-    """Simulate a weight update that another process wrote by RDMA, by calling SGLang's `end_weight_update`. Returns
-    whether the call succeeded. `begun`: whether an update session is open."""
-    updater = _updater()
-    if begun:
-        updater._session = SimpleNamespace(loaded_weights=False, selector="all")
-    gather = f"{type(updater).__module__}.control_request_all_gather_object"
-    with mock.patch("torch.distributed.barrier"), mock.patch(gather, lambda own: [own], create=True):
-        return bool(updater.end_weight_update(None).success)
-
-
-def empty_cache() -> None:
-    """Reset the cache controller, as SGLang does when it flushes its cache."""
-    from sglang.srt.managers.cache_controller import HiCacheController
-
-    queues = {name: [] for name in ("write_queue", "load_queue", "ack_write_queue", "ack_load_queue")}
-    idle = SimpleNamespace(
-        **queues, enable_storage=False, storage_stop_event=threading.Event(), _stop_storage_threads=lambda: None
-    )
-    HiCacheController.reset(idle)

@@ -21,8 +21,9 @@ from kvmesh.engines.notices import Notices
 from kvmesh.keys import prompts
 from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.sglang import support as engine
-from tests.mesh.engines.sglang.fixtures import Attach, attach, model
+from tests.mesh.engines.sglang.fixtures import Attach, attach, model, rank
 from tests.mesh.engines.sglang.support import PAGES, contents, equal, host_pool, page_names, places
+from tests.mesh.engines.sglang.weights import Rank
 from tests.support.agents import LocalAgents
 from tests.support.chunks import pair
 from tests.support.waiting import wait_until
@@ -32,7 +33,7 @@ if True:  # after the support module, which makes SGLang importable
     from kvmesh.engines.sglang.reports import EngineLoad
     from kvmesh.engines.sglang.steps import _free_tokens, _is_paused
 
-__all__ = ["attach", "model"]
+__all__ = ["attach", "model", "rank"]
 
 
 @pytest.mark.parametrize("layout", engine.LAYOUTS)
@@ -180,34 +181,68 @@ def test_clear_hides_stored_pages_only_from_the_engine_that_called_it(agents: Lo
     assert (storage.batch_exists(names), other.batch_exists(names)) == (1, 1)
 
 
-def test_weight_update_switches_to_private_namespace(agents: LocalAgents, attach: Attach) -> None:
+def test_weight_update_switches_to_private_namespace(agents: LocalAgents, attach: Attach, rank: Rank) -> None:
     agents.start("a")
     names = page_names(2)
-    storage, other = attach("a", host_pool("page_first")), attach("a", host_pool("page_first"))
+    storage = attach("a", host_pool("page_first"))
     assert all(storage.batch_set_v1(names, places(0, 1)))
-    engine.replace_weights()
-    assert (storage.batch_exists(names), other.batch_exists(names)) == (0, 0)
+    rank.update()
+    assert storage.batch_exists(names) == 0
     assert all(storage.batch_set_v1(names, places(2, 3)))
-    assert (storage.batch_exists(names), other.batch_exists(names)) == (2, 0)
+    assert storage.batch_exists(names) == 2
     assert attach("a", host_pool("page_first")).batch_exists(names) == 0, "its files are not what it computes with"
     named = {"extra": {"revision": "step 2"}}
     assert all(attach("a", host_pool("page_first"), **named).batch_set_v1(names, places(2, 3)))
     assert attach("a", host_pool("page_first"), **named).batch_exists(names) == 2
 
 
-def test_rdma_weight_update_invalidates_stored_pages(agents: LocalAgents, attach: Attach) -> None:
+def test_unseen_weight_update_hides_stored_pages(agents: LocalAgents, attach: Attach, rank: Rank) -> None:
     agents.start("a")
     names = page_names(2)
     storage = attach("a", host_pool("page_first"))
     assert all(storage.batch_set_v1(names, places(0, 1)))
-    engine.empty_cache()
-    assert not engine.replace_weights_by_rdma(begun=False)
+    rank.flush()
     assert storage.batch_exists(names) == 2, "nothing was replaced"
-    assert engine.replace_weights_by_rdma()
+    rank.write()
+    rank.call()
     assert storage.batch_exists(names) == 0
     assert all(storage.batch_set_v1(names, places(0, 1))), "SGLang has not emptied its cache yet: these may be old"
-    engine.empty_cache()
+    rank.flush()
     assert storage.batch_exists(names) == 0
+
+
+def test_nothing_is_loaded_while_the_weights_are_released(agents: LocalAgents, attach: Attach, rank: Rank) -> None:
+    agents.start("a")
+    names = page_names(2)
+    storage = attach("a", host_pool("page_first"))
+    assert all(storage.batch_set_v1(names, places(0, 1)))
+    for tags, pages in (({"weights"}, 0), (set(), 2)):
+        rank.weight_updater.offload_tags = tags
+        rank.call()
+        assert sum(storage.batch_get_v1(names, places(2, 3))) == pages
+
+
+def test_engine_that_cannot_watch_its_weights_loads_nothing(agents: LocalAgents, attach: Attach, rank: Rank) -> None:
+    agents.start("a")
+    names = page_names(2)
+    rank.watch.give_up(ImportError("another release"))
+    storage = attach("a", host_pool("page_first"))
+    assert all(storage.batch_set_v1(names, places(0, 1)))
+    assert storage.batch_exists(names) == 0
+
+
+def test_load_that_is_open_during_an_update_is_a_miss(
+    agents: LocalAgents, attach: Attach, rank: Rank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agents.start("a")
+    names = page_names(2)
+    pool = host_pool("page_first")
+    storage = attach("a", pool)
+    assert all(storage.batch_set_v1(names, places(0, 1)))
+
+    find_buffers = pool.get_page_buffer_meta
+    monkeypatch.setattr(pool, "get_page_buffer_meta", lambda pages: rank.update(flushes=False) or find_buffers(pages))
+    assert storage.batch_get_v1(names, places(2, 3)) == [False, False]
 
 
 def test_get_stats_returns_transfers_since_last_call(agents: LocalAgents, attach: Attach) -> None:
@@ -417,8 +452,8 @@ def test_full_agent_keeps_prefix_of_prompt_saved_in_batches(agents: LocalAgents,
 )
 def test_settings_under_which_peers_miss_get_one_warning(agents, attach, model, caplog, flags, warning) -> None:
     agents.start("a")
-    for rank in (0, 1):
-        attach("a", host_pool("page_first"), args=engine.server_args(model, **flags), tp_rank=rank, tp_size=2)
+    for number in (0, 1):
+        attach("a", host_pool("page_first"), args=engine.server_args(model, **flags), tp_rank=number, tp_size=2)
 
     assert caplog.text.count(" miss ") == bool(warning)
     assert warning in caplog.text

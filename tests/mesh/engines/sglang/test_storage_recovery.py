@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from tests.mesh.engines.sglang import support as engine
-from tests.mesh.engines.sglang.fixtures import attach, model
+from tests.mesh.engines.sglang.fixtures import attach, model, rank
 from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
 from tests.mesh.tiers.drains import keys_on
 from tests.mesh.tiers.support import Node
@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 if True:  # after the support module, which makes SGLang importable
     from kvmesh.engines.sglang import identity, page_index
 
-__all__ = ["attach", "model"]
+__all__ = ["attach", "model", "rank"]
 
 NAMES = page_names(4)
 
@@ -71,9 +71,9 @@ def test_lost_page_is_not_resaved_if_overwritten_in_host_pool(saved, monkeypatch
 
 
 @pytest.mark.slow
-def test_lost_pages_are_not_resaved_after_weight_update(saved):
+def test_lost_pages_are_not_resaved_after_weight_update(rank, saved):
     storage, _ = saved
-    engine.replace_weights()
+    rank.update()
     save_last(storage)
     assert [storage.exists(name) for name in NAMES] == [False, False, False, True]
 
@@ -133,9 +133,10 @@ def test_corrupt_clear_count_hides_stored_pages(agents, attach, tmp_path, caplog
     assert f"repair or delete {clear_files(tmp_path)[0]}" in caplog.text
 
 
-def test_unpersisted_clear_still_applies_in_process(agents, attach, tmp_path, caplog):
+def test_unpersisted_clear_still_applies_in_process(agents, attach, tmp_path, caplog, monkeypatch):
     agents.start("a")
-    (tmp_path / "state").write_text("a file")
+    (tmp_path / "no folder").write_text("a file")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "no folder"))  # the agent's own state has its key
     storage = attach("a", host_pool("page_first"))
     assert all(storage.batch_set_v1(NAMES, places(0, 1, 2, 3)))
     storage.clear()
