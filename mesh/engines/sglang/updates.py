@@ -57,6 +57,7 @@ def watch_caller() -> WeightWatch | None:
 
 
 def _add_hooks(weights: WeightWatch) -> None:
+    from sglang.srt.managers import mm_schedule
     from sglang.srt.managers.cache_controller import HiCacheController
     from sglang.srt.managers.scheduler import TypeBasedDispatcher  # its own module differs between releases
 
@@ -71,6 +72,8 @@ def _add_hooks(weights: WeightWatch) -> None:
 
     def reset_and_look(controller: Any) -> None:
         reset(controller)
+        if mm_schedule.embedding_cache is not None:
+            mm_schedule.embedding_cache.clear()  # before 1.0, SGLang keeps the encoder outputs of earlier weights
         weights.flushed()
 
     TypeBasedDispatcher.__call__ = dispatch_and_look

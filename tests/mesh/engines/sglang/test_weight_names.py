@@ -16,6 +16,7 @@ USED = {
     "ModelRunner": "model eplb_manager",
     "ExpertLocationMetadata": "num_local_physical_experts physical_to_logical_map_cpu",
     "HiCacheController": "reset",
+    "MultiModalStaticCache": "clear",
     "TypeBasedDispatcher": "__call__",
     "Memory": "enable_hierarchical_cache hicache_storage_backend",
 }
@@ -24,6 +25,7 @@ TEXTS = {
     "srt/plugins/__init__.py": ['"sglang.srt.plugins"'],
     "srt/managers/scheduler.py": ["    load_plugins()", "self._request_dispatcher(recv_req)", "self.forward_ct += 1"],
     "srt/managers/cache_controller.py": ["class HiCacheController"],
+    "srt/managers/mm_schedule.py": ["embedding_cache = MultiModalStaticCache("],
     "srt/eplb/expert_location.py": ["def get_global_expert_location_metadata("],
     "srt/eplb/eplb_manager.py": ["model.routed_experts_weights_of_layer"],
     "srt/runtime_context.py": ['"moe_ep_rank"', '"moe_tp_rank"'],
