@@ -103,6 +103,7 @@ def main():
     assert not is_torchvision_available()
     sys.meta_path.insert(0, EmptyPackages())
 
+    import torch
     from sglang.srt import plugins
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
     from sglang.srt.mem_cache.pool_host import base, common, mha
@@ -113,6 +114,7 @@ def main():
     TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda _: 1
     if os.environ.get("ATTENDS_FROM_NEW_TOKENS"):
         TorchNativeAttnBackend._run_sdpa_forward_extend = extend_new_tokens
+    torch.cuda.synchronize = lambda *_: None  # with torch's CUDA build, SGLang calls it when it releases memory
     common._cuda_host_register = lambda *_, **__: None
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # by default SGLang requires 10 GiB of RAM to stay free
 
