@@ -20,6 +20,7 @@ Each process of SGLang makes one backend, and calls it from threads of its own.
     identity.py      what a page's bytes depend on
     arguments.py     warns of server arguments that cost hits
     plugin.py        runs before SGLang loads the model
+    process.py       names the scheduler's module
     model_files.py   checks that the model's files are those that were loaded
     updates.py       hooks the calls that may change the weights
     weight_watch.py  decides whether the weights still have their name

@@ -11,11 +11,11 @@ import functools
 import logging
 import sys
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
+
+from kvmesh.engines.sglang.process import SCHEDULER_MODULE
 
 log = logging.getLogger("sglang.kvmesh")
-
-SCHEDULER_MODULE: Final = "sglang.srt.managers.scheduler"
 
 
 def register() -> None:

@@ -22,7 +22,7 @@ import msgspec
 from kvmesh.engines.hints import Hint, hint_in, marks_warm_up
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.sglang.labels import PageLabels, RunningRequest
-from kvmesh.engines.sglang.plugin import SCHEDULER_MODULE
+from kvmesh.engines.sglang.process import SCHEDULER_MODULE
 from kvmesh.engines.sglang.reports import EngineLoad, FinishedRequest, Prompt, Reporter, StartedRequest, TaggedRequest
 from kvmesh.engines.sglang.salts import PageSalts
 from kvmesh.keys.prompts import page_seed

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvmesh.engines.sglang.plugin import SCHEDULER_MODULE
+from kvmesh.engines.sglang.process import SCHEDULER_MODULE
 from kvmesh.engines.sglang.rank_weights import RankWeights
 from kvmesh.engines.sglang.ranks import ranks_of_process
 from kvmesh.engines.sglang.weight_watch import WeightWatch
