@@ -89,6 +89,10 @@ def extend_new_tokens(_backend, query, output, k_cache, v_cache, slots, requests
     return output
 
 
+def without_pinning(create):
+    return lambda *args, pin_memory=False, **options: create(*args, **options)
+
+
 def main():
     os.environ["SGLANG_USE_CPU_ENGINE"] = "1"
     os.environ["SGLANG_NCCL_SO_PATH"] = os.devnull  # torch's CUDA build has NCCL, which SGLang uses wherever it loads
@@ -116,6 +120,10 @@ def main():
         TorchNativeAttnBackend._run_sdpa_forward_extend = extend_new_tokens
     torch.cuda.synchronize = lambda *_: None  # with torch's CUDA build, SGLang calls it when it releases memory
     common._cuda_host_register = lambda *_, **__: None
+    if "--lora-paths" in sys.argv:  # SGLang's LoRA layers pin their tensors on any device
+        torch.Tensor.pin_memory = lambda tensor: tensor
+        for name in ("tensor", "zeros", "empty"):
+            setattr(torch, name, without_pinning(getattr(torch, name)))
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # by default SGLang requires 10 GiB of RAM to stay free
 
     # A spawned process, as SGLang starts them, loads the plugins anew.
