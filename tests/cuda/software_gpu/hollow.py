@@ -16,12 +16,15 @@ import torch
 
 from tests.cuda.software_gpu import streams
 
+SMALL_ELEMENTS = 1 << 16
 totals = collections.Counter(compared=0, wrong=0)
 """Bytes of KV cache, since the worker's start."""
 
 
 def patch_worker(worker):
     from vllm.model_executor.model_loader import base_loader, dummy_loader
+
+    from kvmesh.engines.vllm.worker import weights
 
     load_model = worker.load_model
 
@@ -33,6 +36,10 @@ def patch_worker(worker):
     worker.load_model = load_hollow_model
     dummy_loader.DummyModelLoader.load_weights = lambda *_, **__: None
     base_loader.process_weights_after_loading = lambda *_, **__: None
+
+    # The large matrices have no memory behind them that could be read.
+    weights_of = weights.weights_of
+    weights.weights_of = lambda model: (tensor for tensor in weights_of(model) if tensor.numel() <= SMALL_ELEMENTS)
 
 
 @dataclass
