@@ -11,17 +11,31 @@ import functools
 import logging
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from kvmesh.engines.sglang.process import SCHEDULER_MODULE
+
+_TOKENIZE: Final = "sglang.srt.managers.tokenizer_manager.TokenizerManager._tokenize_one_request"
 
 log = logging.getLogger("sglang.kvmesh")
 
 
 def register() -> None:
-    """Run around the start of this process's scheduler, if it has one. Imports nothing of SGLang's."""
+    """Run around the start of this process's scheduler, if it has one, and before the tokenizer of SGLang 0.5."""
     if module := sys.modules.get(SCHEDULER_MODULE):
         module.Scheduler.__init__ = functools.partialmethod(_start_scheduler, module.Scheduler.__init__)
+
+    if getattr(sys.modules.get("sglang"), "__version__", "").startswith("0."):
+        from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+
+        HookRegistry.register(_TOKENIZE, _ignore_media_names, HookType.BEFORE)
+
+
+def _ignore_media_names(manager: Any, request: Any) -> None:
+    """Before 1.0, SGLang names an image's pages by its client's ``mm_hashes``, which would then hold on all engines.
+    Without them it hashes the content, as later releases do."""
+    if getattr(request, "mm_hashes", None) and _may_use_mesh(manager.server_args):
+        request.mm_hashes = None
 
 
 def _start_scheduler(scheduler: Any, start: Callable[..., None], *args: Any, **kwargs: Any) -> None:

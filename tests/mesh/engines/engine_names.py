@@ -89,6 +89,7 @@ READ = {
         Read("Scheduler", "_engine_paused", before=(1,)),
         Read("Scheduler PauseState", "pause_state paused", since=(1,)),
         Read("Req", "return_logprob logprob_start_len"),
+        Read("GenerateReqInput", "mm_hashes"),
         Read("LoRARef", "lora_path"),
         Read("HiCacheStorageConfig", "dcp_size"),
         Read("HiCacheStorageConfig", "unified_suffixes unified_pool_plans is_rank_replicated", since=(1,)),
@@ -116,5 +117,5 @@ NOT_OF_A_CLASS = {
             "a model's config.json has it or not",
         ),
     },
-    "sglang": {},
+    "sglang": {"__version__": "Python's"},
 }

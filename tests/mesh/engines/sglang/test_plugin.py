@@ -41,3 +41,27 @@ def test_only_a_server_that_may_use_the_mesh_is_watched(tmp_path, monkeypatch, h
     scheduler = Scheduler("started")
     assert scheduler.name == "started"
     assert watched == [scheduler] * is_watched
+
+
+@pytest.mark.parametrize(
+    ("version", "backend", "names"),
+    [("0.5.23", "dynamic", None), ("0.5.23", "file", ["ab"]), ("1.0.1", "dynamic", ["ab"])],
+)
+def test_client_cannot_name_an_images_pages(tmp_path, monkeypatch, version, backend, names):
+    """SGLang 1.0 ignores the field itself (``sglang/srt/managers/tokenizer_manager.py``)."""
+    hooks = []
+    registry = SimpleNamespace(
+        HookRegistry=SimpleNamespace(register=lambda _target, hook, _type: hooks.append(hook)),
+        HookType=SimpleNamespace(BEFORE=1),
+    )
+    monkeypatch.setitem(sys.modules, "sglang", SimpleNamespace(__version__=version))
+    monkeypatch.setitem(sys.modules, "sglang.srt.plugins.hook_registry", registry)
+    monkeypatch.delitem(sys.modules, plugin.SCHEDULER_MODULE, raising=False)
+    args = server_args(tmp_path, enable_hierarchical_cache=True, hicache_storage_backend=backend)
+    request = SimpleNamespace(mm_hashes=["ab"])
+
+    plugin.register()
+    for hook in hooks:
+        hook(SimpleNamespace(server_args=args), request)
+
+    assert request.mm_hashes == names

@@ -15,6 +15,7 @@ USED = {
     "BaseSpecWorker": "weight_update_runners",
     "ModelRunner": "model eplb_manager",
     "ExpertLocationMetadata": "num_local_physical_experts physical_to_logical_map_cpu",
+    "TokenizerManager": "_tokenize_one_request server_args",
     "HiCacheController": "reset",
     "MultiModalStaticCache": "clear",
     "TypeBasedDispatcher": "__call__",
