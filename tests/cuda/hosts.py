@@ -27,7 +27,8 @@ SMALL = ("--max-num-seqs", "4", "--max-num-batched-tokens", "2048")
 GRAPHS_WITHOUT_COMPILER = {"mode": 0, "custom_ops": ["none"], "cudagraph_mode": "FULL_DECODE_ONLY"}
 # vLLM's own errors pass through `watched`, our wrapper of its engine core's methods.
 FAULT = re.compile(
-    r"^.*(?:softcuda: (?:FAILED|REFUSED|NOT COMPUTED)|ERROR.*kvmesh(?!.*in watched$)|falls back to pageable|the driver refused).*",
+    r"^.*(?:softcuda: (?:FAILED|REFUSED|NOT COMPUTED)|ERROR.*kvmesh(?!.*in watched$)|"
+    r"falls back to pageable|the driver refused).*",
     re.MULTILINE,
 )
 
