@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvmesh.settings import AgentSettings
+from kvmesh.settings import transports_default
 from kvmesh.transport import numa, route_table, syscalls
 from kvmesh.transport.errors import UnreachableError
 from kvmesh.transport.interface import Outcome, Region, Want
@@ -157,7 +157,7 @@ def test_nixl_starts_when_the_first_port_comes_up_and_again_for_another(fake):
 
     fake.write("ports/1/state", "1: DOWN")
     assert rdma_cards() == {"mlx5_0": "no port is active"}
-    assert AgentSettings().transports == ("shm", "nixl", "zmq")
+    assert transports_default("0.0.0.0") == ("shm", "nixl", "zmq")
     assert environment(OTHER_HOST)["UCX_TLS"] == "^tcp"
     asyncio.run(main())
 

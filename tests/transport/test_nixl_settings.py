@@ -14,7 +14,7 @@ import psutil
 import pytest
 from packaging.requirements import Requirement
 
-from kvmesh.settings import AgentSettings
+from kvmesh.settings import transports_default
 from kvmesh.store.arena import Arena
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.interface import Region
@@ -31,7 +31,7 @@ from tests.transport.nixl_peers import LONG_S, OTHER_HOST, slow
 @pytest.mark.usefixtures("host")
 def test_usable_rdma_nic_enables_nixl_by_default_without_tcp() -> None:
     assert rdma_cards() == {"mlx5_0": ""}
-    assert AgentSettings().transports == ("shm", "nixl", "zmq")
+    assert transports_default("0.0.0.0") == ("shm", "nixl", "zmq")
     assert environment(OTHER_HOST)["UCX_TLS"] == "^tcp"
     assert environment("127.0.0.1")["UCX_TLS"] == "tcp"
 
@@ -49,14 +49,14 @@ def test_unusable_rdma_nic_is_ignored(host: Path, name: str, text: str | None, f
     if text is not None:
         (host / name).write_text(text)
     assert fault in rdma_cards()["mlx5_0"]
-    assert AgentSettings().transports == ("shm", "zmq")
+    assert transports_default("0.0.0.0") == ("shm", "zmq")
     assert "UCX_TLS" not in environment(OTHER_HOST)
 
 
 def test_host_without_rdma_nics_defaults_to_shm_and_zmq(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settings, "SYS_CLASS", tmp_path / "none")
     assert rdma_cards() == {}
-    assert AgentSettings().transports == ("shm", "zmq")
+    assert transports_default("0.0.0.0") == ("shm", "zmq")
 
 
 @pytest.mark.parametrize(
