@@ -154,11 +154,11 @@ class AsyncMesh:
         # Cancellation does not stop the worker thread, which may still return a hit. Close it, or its leases leak.
         task = asyncio.ensure_future(_run(self._threads, get_all))
         try:
-            hit = await asyncio.shield(task)
+            await asyncio.wait([task])  # from Python 3.14 on, a shield logs a failure that follows the cancellation
         except asyncio.CancelledError:
             task.add_done_callback(_close_result)
             raise
-        with hit:
+        with task.result() as hit:
             yield hit
 
     async def close(self) -> None:
