@@ -44,7 +44,8 @@ class Release:
             for part in name.split("."):
                 nodes = [child for node in nodes for child in node.body if getattr(child, "name", None) == part]
             for node in nodes:
-                found |= {child.name for child in node.body if isinstance(child, ast.FunctionDef)} | fields_of(node)
+                methods = (child for child in node.body if isinstance(child, (ast.FunctionDef, ast.AsyncFunctionDef)))
+                found |= {method.name for method in methods} | fields_of(node)
                 found = found.union(*(self.members(ast.unparse(base), (*seen, name)) for base in node.bases))
         return found
 
