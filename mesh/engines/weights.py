@@ -180,8 +180,11 @@ def adapter_files(path: Path) -> list[Path]:
 
 def files_version(path: Path) -> tuple[Any, ...]:
     """A value that changes when a file in the folder `path` is replaced or written. Reads no file."""
-    statuses = {file.name: file.stat() for file in sorted(path.iterdir())}
-    return tuple((name, s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for name, s in statuses.items())
+    versions = []
+    for file in sorted(path.iterdir()):
+        status = file.stat()
+        versions.append((file.name, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+    return tuple(versions)
 
 
 def local_model_path(name: str, revision: str | None = None, cache: str | None = None) -> Path:

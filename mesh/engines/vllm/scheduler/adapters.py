@@ -86,7 +86,7 @@ class LoadedAdapters:
             present = {(number, f"{UNKNOWN_ADAPTER} {secrets.token_hex(16)}") for number in self._by_id}
 
         changed = self.note_loads(present)
-        self.note_loads(present)
+        self.note_loads(present)  # gives the changed ids, which are unknown now, their new fingerprints
         return changed
 
     def loaded_fingerprint(self, adapter: Any) -> str:
