@@ -15,6 +15,7 @@ import kvmesh
 from kvmesh.client.connection import AgentSocket
 from kvmesh.client.leases import LeaseRenewer
 from kvmesh.limits import LEASE_S_MAX, LEASE_S_MIN
+from kvmesh.node.agent import Agent
 from kvmesh.store.client_leases import ClientLeaseTable
 from kvmesh.store.store import Store
 from tests.support.agents import LocalAgents
@@ -24,6 +25,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.usefixtures("checksum_threads")
 
 PAGE = 4096
+SHORT_LEASE_S = 0.1
 SPACE = kvmesh.Namespace(model="m", revision="r", dtype="float32", layers=2, kv_heads=2, head_dim=16, chunk_tokens=16)
 CHAIN = SPACE.chain(list(range(48)))
 
@@ -144,29 +146,46 @@ def put(mesh: kvmesh.Mesh) -> None:
     mesh.put(SPACE, {key: torch.full((2, 2, 2, 16, 16), float(number)) for number, key in enumerate(CHAIN)})
 
 
+def pass_two_lease_times(agents: LocalAgents, agent: Agent, hit: kvmesh.Hit) -> None:
+    """Move the stopped clock on, and let the client renew after each step. In real time, any pause of this process
+    would end so short a lease."""
+    for _ in range(4):
+        agents.clock.jump(SHORT_LEASE_S / 2)
+        wait_until(lambda: hit._leases._expires_s >= time.monotonic() + SHORT_LEASE_S, 10, "the lease is renewed")
+        assert agents.do(lambda: agent.leases.expire(time.monotonic())) == 0
+
+
+def expire(agents: LocalAgents, agent: Agent) -> None:
+    """Move the stopped clock past the end of the agent's only lease."""
+    expired = agent.leases.expired
+    agents.clock.jump(SHORT_LEASE_S)
+    agents.do(lambda: agent.leases.expire(time.monotonic()))
+    assert agent.leases.expired == expired + 1
+
+
+@pytest.mark.virtual_time
 def test_running_client_renews_its_leases(agents: LocalAgents) -> None:
     a = agents.start("a")
-    with kvmesh.connect(agents.directory / "a.sock", lease_s=0.15) as mesh:
+    with agents.clock.stopped(), kvmesh.connect(agents.directory / "a.sock", lease_s=SHORT_LEASE_S) as mesh:
         put(mesh)
         with mesh.get(SPACE, CHAIN) as hit:
-            first = agents.do(lambda: a.leases.of(hit._leases.session)[0].expires_s)
-            wait_until(lambda: a.leases.of(hit._leases.session)[0].expires_s > first + 0.2, 10, "it was renewed often")
-            agents.do(lambda: a.leases.expire(time.monotonic()))
+            pass_two_lease_times(agents, a, hit)
             assert hit[2].sum() == 2 * hit[2].numel()
-        agents.wait_for(lambda: a.store.stats().leases == 0)
+        wait_until(lambda: agents.do(a.store.stats).leases == 0, 10, "the leases are returned")
         assert agents.do(lambda: len(a.leases)) == 0
 
 
+@pytest.mark.virtual_time
 def test_paused_client_detects_expired_leases_before_reading(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = agents.start("a")
     monkeypatch.setattr(LeaseRenewer, "add", lambda *_: None)  # as if the client were suspended
-    with kvmesh.connect(agents.directory / "a.sock", lease_s=0.1) as mesh:
+    with agents.clock.stopped(), kvmesh.connect(agents.directory / "a.sock", lease_s=SHORT_LEASE_S) as mesh:
         put(mesh)
         hit = mesh.get(SPACE, CHAIN)
         assert hit.count == 3
-        agents.wait_for(lambda: a.leases.expire(time.monotonic()) == 1)
+        expire(agents, a)
         with pytest.raises(kvmesh.LeaseError, match="expired"):
             hit[0]
         with pytest.raises(LookupError), hit:
@@ -174,27 +193,27 @@ def test_paused_client_detects_expired_leases_before_reading(
         assert agents.do(a.store.stats).leases == 0
         hit = mesh.get(SPACE, CHAIN)
         copied = [view.clone() for view in hit]
-        agents.wait_for(lambda: a.leases.expire(time.monotonic()) == 1)
+        expire(agents, a)
         with pytest.raises(kvmesh.LeaseError, match="discard the data"), hit:
             pass
         assert len(copied) == 3
         assert mesh.get(SPACE, CHAIN).count == 3, "the connection is in order: a late release means nothing"
 
 
-@pytest.mark.long
+@pytest.mark.virtual_time
 def test_a_live_view_keeps_its_lease_after_the_mesh_was_closed(agents: LocalAgents) -> None:
     a = agents.start("a")
-    mesh = kvmesh.connect(agents.directory / "a.sock", lease_s=0.1)
-    put(mesh)
-    with mesh.get(SPACE, CHAIN) as hit:
-        view = hit[1]
-    mesh.close()
-    session = hit._leases.session
-    first = agents.do(lambda: a.leases.of(session)[0].expires_s)
-    wait_until(lambda: a.leases.of(session)[0].expires_s > first + 0.1, 10, "the view's lease was renewed")
-    assert view.sum() == view.numel()
-    del view
-    agents.wait_for(lambda: a.store.stats().leases == 0)
+    with agents.clock.stopped():
+        with kvmesh.connect(agents.directory / "a.sock", lease_s=SHORT_LEASE_S) as mesh:
+            put(mesh)
+            with mesh.get(SPACE, CHAIN) as hit:
+                view = hit[1]
+
+        pass_two_lease_times(agents, a, hit)
+        assert agents.do(a.store.stats).leases == 1
+        assert view.sum() == view.numel()
+        del view
+        wait_until(lambda: agents.do(a.store.stats).leases == 0, 10, "the lease is returned")
     wait_until(lambda: mesh._renewals._thread is None, 10, "the thread has ended")
 
 
@@ -269,21 +288,23 @@ def test_lease_expiry_raises_only_if_a_hit_or_view_still_holds_the_lease(
     views.clear()
 
 
+@pytest.mark.virtual_time
 def test_lease_expiry_error_takes_precedence_over_another_kvmesh_error(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise an engine would use the data it has already copied, part of which may belong to another chunk."""
     a = agents.start("a")
     monkeypatch.setattr(LeaseRenewer, "add", lambda *_: None)  # as if the client were suspended
-    with kvmesh.connect(agents.directory / "a.sock", lease_s=0.05) as mesh:
+    with agents.clock.stopped(), kvmesh.connect(agents.directory / "a.sock", lease_s=SHORT_LEASE_S) as mesh:
         put(mesh)
         hit = mesh.get(SPACE, CHAIN)
         assert hit.count == 3
-        agents.wait_for(lambda: a.leases.expire(time.monotonic()) == 1)
+        expire(agents, a)
         with pytest.raises(kvmesh.LeaseError, match="discard the data"), hit:
             raise kvmesh.AgentUnavailableError("disconnected")
 
 
+@pytest.mark.virtual_time
 def test_lease_expiry_during_fetch_turns_the_get_into_a_miss(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -292,9 +313,11 @@ def test_lease_expiry_during_fetch_turns_the_get_into_a_miss(
     agents.wait(b, lambda: b.node.discovery.map.has("a", CHAIN[-1]))
     agents.do(lambda: agents.network.stall("a"))
     monkeypatch.setattr(LeaseRenewer, "add", lambda *_: None)  # as if the client were suspended
-    with kvmesh.connect(agents.directory / "b.sock", lease_s=0.05) as mesh:
-        hit = mesh.get(SPACE, CHAIN, deadline_s=20)
-        agents.wait_for(lambda: b.leases.expire(time.monotonic()) == 1)
+    with kvmesh.connect(agents.directory / "b.sock", lease_s=SHORT_LEASE_S) as mesh:
+        with agents.clock.stopped():
+            hit = mesh.get(SPACE, CHAIN, deadline_s=20)
+            wait_until(lambda: agents.do(lambda: len(b.leases)), 10, "the agent has the get")
+            expire(agents, b)
         agents.do(lambda: agents.network.resume("a"))
         assert (hit.count, hit.reason) == (0, "miss")
         hit.close()
