@@ -29,6 +29,7 @@ metadata:
     app.kubernetes.io/version: 0.7.0
 spec:
   replicas: 2
+  strategy: {rollingUpdate: {maxUnavailable: 0}} # a new router may stay unready until the agents are upgraded
   selector:
     matchLabels: {"app":"kvmesh-router"}
   template:

@@ -90,7 +90,7 @@ def log_event(event: object) -> None:
     match event:
         case MemberJoined(member):
             _log.info("%s %s joined at %s", member.role, member.name, member.address)
-            if member.protocol_version != MESH_PROTOCOL_VERSION:
+            if not member.has_own_protocol:
                 _log.warning(
                     "%s speaks mesh protocol %d and this node %d: upgrade the side with %d",
                     member.name,

@@ -35,11 +35,12 @@ async def connect(
     *,
     timeout_s: float = AGENT_HELLO_TIMEOUT_S,
     lease_s: float = LEASE_S_DEFAULT,
+    engine_url: str = "",
 ) -> AsyncMesh:
     """Connect to the local agent and return an `AsyncMesh`. Arguments and errors are those of `kvmesh.connect`."""
     threads = ThreadPoolExecutor(CLIENT_CONNECTIONS_MAX, thread_name_prefix="kvmesh-client")
     try:
-        mesh = await _run(threads, client.connect, socket, timeout_s=timeout_s, lease_s=lease_s)
+        mesh = await _run(threads, client.connect, socket, timeout_s=timeout_s, lease_s=lease_s, engine_url=engine_url)
     except BaseException:
         threads.shutdown(wait=False)
         raise

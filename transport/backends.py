@@ -88,6 +88,7 @@ async def open_transport(
     nixl: NixlSettings = NIXL_DEFAULTS,
     access: Access | None = None,
     for_readers: CallHandler | None = None,
+    for_other_protocols: CallHandler | None = None,
     insecure: bool = False,
 ) -> MeshTransport:
     """Open a transport that listens on `port` of `host` (0: any free port).
@@ -107,7 +108,16 @@ async def open_transport(
             return await lease_server.handle(request)
         return await handler(request)
 
-    zmq = await open_zmq(host, port, source, handle, access=access, for_readers=for_readers, insecure=insecure)
+    zmq = await open_zmq(
+        host,
+        port,
+        source,
+        handle,
+        access=access,
+        for_readers=for_readers,
+        for_other_protocols=for_other_protocols,
+        insecure=insecure,
+    )
     threads = ThreadPoolExecutor(COPY_THREADS * lane_count(), "kvmesh-copy")
     counters = Counters()
     # `handle` cannot run before `lease_server` is set: nothing has yielded to the event loop since the port opened.

@@ -29,6 +29,11 @@ def encode(message: WireMessage) -> bytes:
     return data
 
 
+def with_version(data: bytes, version: bytes = _VERSION) -> bytes:
+    """An encoded message under another version byte. Only for messages that are the same in all versions."""
+    return version + data[1:]
+
+
 class Decoder(Generic[T]):
     """Decodes messages of `types`, a struct or a union of structs. `about` names their topic in error messages."""
 

@@ -10,10 +10,11 @@
     │   ├── UncheckedModelError   non-prefix KV reuse with a model that has not passed `kvmesh check`: run that
     │   └── SettingsError         a flag, an environment variable, a file or an address is invalid
     ├── AgentUnavailableError     the local agent is not running, or disconnected: start it, then reconnect
-    │   └── VersionMismatchError  the agent and this client share no protocol version: upgrade the older
+    │   └── VersionMismatchError  the agent has another protocol than this client: install one release
     ├── CorruptChunkError         a chunk failed its checksum: use those before it, recompute the rest
     └── PeerError                 a peer failed: counted where it happens, and a miss for the caller
         ├── ProtocolError         a peer's message is malformed, too large, or of an unsupported version
+        │   └── OtherProtocolError  the peer has another mesh protocol number
         └── UnreachableError      a peer did not respond in time, or nothing listens at its address
 
 A cache miss never raises: the get returns a shorter prefix. A `PeerError` never reaches an engine.
@@ -77,6 +78,10 @@ class PeerError(KVMeshError):
 
 class ProtocolError(PeerError):
     """A peer sent a message that violates the protocol. The message is dropped, and the peer is no longer trusted."""
+
+
+class OtherProtocolError(ProtocolError):
+    """The peer is alive, but has another mesh protocol number. Finish the upgrade."""
 
 
 class UnreachableError(PeerError):

@@ -24,8 +24,10 @@ The parts of a payload need not line up with the items: only their concatenation
 piece of each chunk.
 
 Tag, version and id come first in every version of the protocol. So a message of another version can be told from a
-malformed one, and its refusal names both versions (`ForeignVersionError`). A message consumes `cost(items)` bytes of
-flow-control credit, which both ends compute in the same way.
+malformed one, and its refusal names both versions (`ForeignVersionError`). `Call` and `Answer` never change, because
+static membership uses them across versions.
+
+A message consumes `cost(items)` bytes of flow-control credit, which both ends compute in the same way.
 
 Everything is checked here before it is used: lengths before anything is parsed, types and ranges by msgspec's strict
 decoder, which refuses extension types. Only a read's state can tell whether an index is wanted and a piece is the next

@@ -28,6 +28,6 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v7
         with:
-          fetch-depth: 0 # tests/compat runs the released commits
+          fetch-depth: 0 # tests/compat runs the last release
       - uses: mamba-org/setup-micromamba@v3
       - run: bash .ci/run ${{ matrix.group }}

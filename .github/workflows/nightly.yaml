@@ -40,7 +40,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v7
         with:
-          fetch-depth: 0 # tests/compat runs the released commits
+          fetch-depth: 0 # tests/compat runs the last release
       - uses: mamba-org/setup-micromamba@v3
       - uses: actions/setup-node@v7 # the coding agents need a newer one than Debian's
         if: matrix.part == 'clients'

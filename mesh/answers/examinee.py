@@ -72,7 +72,7 @@ class Examinee:
             reply = self.api.complete(prompt, salt)
             report = self._report_of(reply)
 
-        sources = report.get("prompt_tokens") or {}
+        sources = report["prompt_tokens"] or {}
         cached = len(prompt) - sources.get("computed", 0) if reply.cached_tokens is None else reply.cached_tokens
         loaded = sum(sources.get(source, 0) for source in ("memory", "disk", "peer"))
         reasons = list(dict.fromkeys(miss["reason"] for miss in report["misses"]))
@@ -88,7 +88,7 @@ class Examinee:
 
         cached = reply.cached_tokens
         if cached is None:
-            sources = self._report_of(reply).get("prompt_tokens") or {}
+            sources = self._report_of(reply)["prompt_tokens"] or {}
             cached = reply.prompt_tokens - sources.get("computed", 0)
         if cached < CACHED_SHARE_MIN * len(document):
             raise NotProvenError(f"{self.replica} has evicted the document between two questions: try again")
@@ -101,7 +101,7 @@ class Examinee:
             while time.monotonic() < until:
                 for get in agent.last_gets(REPORTS_SEARCHED)["gets"]:
                     is_new = get["age_s"] <= time.monotonic() - reply.sent_at
-                    if is_new and sum((get.get("prompt_tokens") or {}).values()) == reply.prompt_tokens:
+                    if is_new and sum((get["prompt_tokens"] or {}).values()) == reply.prompt_tokens:
                         return get
                 time.sleep(REPORT_POLL_S)
         raise NotProvenError(f"{self.replica.node} has no report of the request: is {self.replica.url} its engine?")

@@ -224,7 +224,7 @@ def _positive(flag: str, values: list[float]) -> list[float]:
 def _measured_bytes_per_s(peer: str) -> float:
     """The bandwidth of the local agent's reads from `peer`."""
     with open_cluster_client(None, None) as client:
-        rate: float | None = find_peer(peer, client.nodes()["nodes"]).get("bytes_per_s")
+        rate: float | None = find_peer(peer, client.nodes()["nodes"])["bytes_per_s"]
     if rate is None:
         raise SettingsError(f"--peer {peer}: no bandwidth measured yet; run `kvmesh bench wire` on both hosts")
     return rate

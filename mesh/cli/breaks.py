@@ -62,14 +62,14 @@ def breaks(
 
     with cluster.open() as client:
         top = client.top()
-    causes = top.get("breaks")
+    causes = top["breaks"]
     if causes is None:
         raise SettingsError("no router reports prefix breaks: start `kvmesh router`, or pass a request log")
 
     if cluster.as_json:
-        print_json({"causes": causes, "routing": top.get("routing")})
+        print_json({"causes": causes, "routing": top["routing"]})
     else:
-        _print_counts(causes, top.get("routing"))
+        _print_counts(causes, top["routing"])
     return 0
 
 

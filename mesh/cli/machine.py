@@ -182,7 +182,7 @@ def _speed(peer: str, agent: Path | None) -> list[Finding]:
     from kvmesh.cli.doctor.finding import Finding
 
     with contextlib.suppress(KVMeshError), options.open_cluster_client(agent, None) as client:
-        rate = find_peer(peer, client.nodes()["nodes"]).get("bytes_per_s")
+        rate = find_peer(peer, client.nodes()["nodes"])["bytes_per_s"]
         if rate:
             tokens = rate / MODELS[MODELS_DEFAULT[0]].kv_bytes_per_token
             what = f"{rate / GBIT_BYTES:.1f} Gbit/s measured: {tokens:,.0f} tokens/s of {MODELS_DEFAULT[0]}"

@@ -35,7 +35,7 @@ def _nodes_at(peer: str, nodes: Sequence[MemberRow]) -> list[MemberRow]:
 
     def is_there(node: MemberRow) -> bool:
         # A host name may resolve to an address outside the mesh's network, so compare node names, too.
-        addresses = [_split(address) for address in (node["address"], node.get("gossip_address")) if address]
+        addresses = [_split(address) for address in (node["address"], node["gossip_address"]) if address]
         return any((ip in hosts or node["name"] == host) and port in (None, its_port) for ip, its_port in addresses)
 
     return list(filter(is_there, nodes))

@@ -101,11 +101,11 @@ def _titles(nodes: Sequence[str], prefixes: Sequence[MappedPrefix]) -> Mapping[s
 
 
 def _name(prefix: MappedPrefix) -> str:
-    return prefix.get("label") or prefix["key"][:KEY_DIGITS]
+    return prefix["label"] or prefix["key"][:KEY_DIGITS]
 
 
 def _model(prefix: MappedPrefix) -> str:
-    return prefix.get("served_as") or prefix["model"]
+    return prefix["served_as"] or prefix["model"]
 
 
 def _cell(node: str, prefix: MappedPrefix) -> str:

@@ -23,7 +23,7 @@ from kvmesh.transport.errors import AgentUnavailableError, CallerError, KVMeshEr
 class Pool:
     """A pool of at most `CLIENT_CONNECTIONS_MAX` connections to the agent. Thread-safe."""
 
-    def __init__(self, path: Path, *, timeout_s: float) -> None:
+    def __init__(self, path: Path, *, timeout_s: float, engine_url: str = "") -> None:
         self.arena_bytes = 0
         """The size of the agent's arena; known after the first connection."""
         self.epoch = 0
@@ -38,6 +38,7 @@ class Pool:
         self._idle: deque[AgentSocket] = deque()
         self._socket = path
         self._timeout_s = timeout_s
+        self._engine_url = engine_url
         self._is_responsive = False
         """Whether the agent has responded and not failed since. If so, a slow handshake only means that it is busy."""
         self._mapping = threading.Lock()
@@ -106,7 +107,7 @@ class Pool:
     def _connect(self) -> AgentSocket:
         timeout_s = max(self._timeout_s, CLIENT_REPLY_GRACE_S) if self._is_responsive else self._timeout_s
         try:
-            connection = AgentSocket(self._socket, timeout_s=timeout_s)
+            connection = AgentSocket(self._socket, timeout_s=timeout_s, engine_url=self._engine_url)
         except AgentUnavailableError:
             self._is_responsive = False
             raise

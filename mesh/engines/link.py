@@ -301,13 +301,13 @@ class OpenLoad:
         return loaded
 
 
-def connect_to(socket: str | os.PathLike[str] | None) -> Callable[[], Mesh]:
+def connect_to(socket: str | os.PathLike[str] | None, engine_url: str = "") -> Callable[[], Mesh]:
     """Return a function that connects to the agent at `socket`, with a timeout short enough for the request path."""
 
     def connect() -> Mesh:
         import kvmesh
 
-        mesh = kvmesh.connect(socket, timeout_s=ENGINE_CONNECT_TIMEOUT_S)
+        mesh = kvmesh.connect(socket, timeout_s=ENGINE_CONNECT_TIMEOUT_S, engine_url=engine_url)
         mesh._pool.stop_spinning()  # noqa: SLF001 - the engine needs the GIL more than a call needs 20 µs
         return mesh
 

@@ -161,7 +161,7 @@ def _shard_differences(replica: _Replica, usual: _Replica) -> list[str]:
 
 
 def _slow_links(state: ClusterState) -> Iterator[Problem]:
-    cache_nodes = {name for name, agent in state.agents.items() if agent.get("cache_node")}
+    cache_nodes = {name for name, agent in state.agents.items() if agent["cache_node"]}
     fast_rate = _fast_network_rate(state)
     for name, replicas in _replicas(state):
         holders = cache_nodes | {replica.node for replica in replicas}

@@ -1,6 +1,6 @@
 """What the rules know of a cluster.
 
-`NodeStats` is the part of a node's statistics that they read. It comes from peers of any release, so it is validated,
+`NodeStats` is the part of a node's statistics that they read. It comes from peers, so it is validated,
 and each default means that nothing is wrong.
 """
 
@@ -155,7 +155,7 @@ class ClusterState:
 
     def severity_on(self, *nodes: str) -> Severity:
         """The severity of a fault that may come from a start of these nodes or their engines."""
-        ages_s = [self.members[node].get("up_s") or 0.0 for node in nodes if node in self.members]
+        ages_s = [self.members[node]["up_s"] or 0.0 for node in nodes if node in self.members]
         ages_s += [engine["since_s"] for node in nodes for engine in self.stats.get(node, NO_STATS).engines]
         return "problem" if self.is_settled(ages_s) else "warning"
 

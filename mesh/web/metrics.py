@@ -242,7 +242,7 @@ def _engine_families(router: RouterStats) -> list[Metric]:
     running = GaugeMetricFamily("kvmesh_router_open_requests", "Requests that the engine works on", labels=labels)
 
     for engine in router["engines"]:
-        names = [engine["node"], engine.get("name", engine["url"])]
+        names = [engine["node"], engine["name"]]
         for status, count in engine["statuses"].items():
             requests.add_metric([*names, status], count)
         up.add_metric(names, engine["state"] == "up")
@@ -260,7 +260,7 @@ def _router_model_families(router: RouterStats) -> Iterator[Metric]:
         "kvmesh_router_model_requests_total", "Inference requests that have ended", labels=["model", "status"]
     )
     ttft = HistogramMetricFamily("kvmesh_router_model_ttft_seconds", "TTFT of streams by model", labels=["model"])
-    for model, counts in router.get("models", {}).items():
+    for model, counts in router["models"].items():
         for status, count in counts["statuses"].items():
             by_model.add_metric([model, status], count)
         ttft.add_metric([model], _buckets(counts["ttft"]), counts["ttft"]["sum_s"])
@@ -269,7 +269,7 @@ def _router_model_families(router: RouterStats) -> Iterator[Metric]:
     labels = ["model", "cause"]
     breaks = CounterMetricFamily("kvmesh_router_breaks_total", "Requests of prefix breaks", labels=labels)
     lost = CounterMetricFamily("kvmesh_router_break_lost_tokens_total", "Lost tokens of prefix breaks", labels=labels)
-    for row in router.get("breaks") or ():
+    for row in router["breaks"] or ():
         breaks.add_metric([row["model"], row["cause"]], row["requests"])
         lost.add_metric([row["model"], row["cause"]], row["lost_tokens"])
     yield from (breaks, lost)

@@ -156,10 +156,10 @@ def overview(
 
     return {
         "node": nodes["nodes"][0]["name"],
-        "join_refusal": nodes.get("join_refusal", ""),
-        "joining": nodes.get("joining", False),
-        "view_gap": nodes.get("view_gap", ""),
-        "map_complete": summary.complete and not nodes.get("view_gap"),
+        "join_refusal": nodes["join_refusal"],
+        "joining": nodes["joining"],
+        "view_gap": nodes["view_gap"],
+        "map_complete": summary.complete and not nodes["view_gap"],
         "nodes_total": len(agents),
         "nodes": [_node(node, usage.get(node["name"])) | _load(loads.get(node["name"]), states) for node in shown],
         "others": [_member(node) | {"role": node["role"]} for node in others[:NODES_SHOWN_MAX]],
@@ -167,9 +167,9 @@ def overview(
         "namespaces": _namespaces(summary.namespaces, top["prefixes"], names, cluster, served_names(loads.values())),
         "tenants": [{**tenant, "name": tenant["name"][:TEXT_MAX]} for tenant in top["tenants"]],
         "breaks": [
-            {**row, "advice": ADVICE.get(row["cause"], "")} for row in (top.get("breaks") or ())[:NAMESPACES_SHOWN_MAX]
+            {**row, "advice": ADVICE.get(row["cause"], "")} for row in (top["breaks"] or ())[:NAMESPACES_SHOWN_MAX]
         ],
-        "routing": top.get("routing"),
+        "routing": top["routing"],
         "savings": top["savings"],
         "moves": _moves(rates, names),
         "missed_chunks": missed,
@@ -311,7 +311,7 @@ def _prefix(prefix: PrefixRow, names: Sequence[str], cluster: ClusterMap) -> dic
     runs = {run.node: run.run_chunks for run in cluster.runs([bytes.fromhex(key) for key in marks], in_gpu=True)}
     return {
         "key": marks[-1],
-        "label": prefix.get("label", "")[:TEXT_MAX],
+        "label": prefix["label"][:TEXT_MAX],
         "chunks": chunks,
         "gets": prefix["gets"],
         "saved_prefill_s": round(prefix["saved_prefill_s"], 3),

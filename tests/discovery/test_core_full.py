@@ -11,6 +11,8 @@ from kvmesh.discovery.core import Core
 from kvmesh.discovery.events import CallAnswered, Notify, SendCall
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.membership import HeadReceived, MemberFailed
+from kvmesh.discovery.messages import LinksRequest
+from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 from tests.discovery.support import SIZE, SPACE, key
 
 
@@ -38,7 +40,9 @@ class Nodes:
             for number in range(chunks):
                 journal.admit(key(number, first=ord(name)), SPACE, SIZE, "ram")
             self.publishers[name] = Publisher(journal)
-            self.known[name] = Member(name, "agent", MemberState.ALIVE, f"{name}:1", 1, 1, 0.0, rtt_s, journal.head, {})
+            self.known[name] = Member(
+                name, "agent", MemberState.ALIVE, f"{name}:1", 1, MESH_PROTOCOL_VERSION, 0.0, rtt_s, journal.head, {}
+            )
         head = self.known[name].head
         assert head is not None
         self.feed(HeadReceived(name, head))
@@ -52,7 +56,8 @@ class Nodes:
         while waiting:
             action = waiting.pop(0)
             if isinstance(action, SendCall):
-                answer = self.publishers[action.tag.owner].answer(action.message, self.now)
+                asked = action.message.request if isinstance(action.message, LinksRequest) else action.message
+                answer = self.publishers[action.tag.owner].answer(asked, self.now)
                 if answer is None:
                     self.held_questions.append(action)
                 else:

@@ -23,6 +23,7 @@ from kvmesh.discovery.head import Head, node_id
 from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.limits import LONG_POLL_S
 from kvmesh.discovery.membership import HeadReceived, Member, MemberState
+from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 from tests.discovery.gossip_support import GossipCluster, play
 from tests.discovery.support import Pair, key
 
@@ -54,7 +55,7 @@ class Membership:
         return [self.member("b")]
 
     def member(self, name: str) -> Member:
-        return Member(name, "agent", MemberState.ALIVE, "b:1", 5, 1, 0.0, None, None, {})
+        return Member(name, "agent", MemberState.ALIVE, "b:1", 5, MESH_PROTOCOL_VERSION, 0.0, None, None, {})
 
     def conflicts(self) -> list[object]:
         return []

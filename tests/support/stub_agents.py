@@ -21,7 +21,7 @@ import msgspec
 from kvmesh.discovery import Identity, Journal
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import LONG_POLL_S
-from kvmesh.discovery.messages import Leave, LeaveAck, MeshPing, MeshPong, decode_request
+from kvmesh.discovery.messages import Leave, LeaveAck, LinksRequest, MeshPing, MeshPong, decode_request
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
@@ -78,7 +78,8 @@ class StubAgent:
         if isinstance(message, Leave):
             return encode(LeaveAck())
 
-        response = self._publisher.answer(message, time.monotonic())
+        asked = message.request if isinstance(message, LinksRequest) else message
+        response = self._publisher.answer(asked, time.monotonic())
         if response is None:
             await asyncio.sleep(LONG_POLL_S)
             response = self._publisher.nothing_new()

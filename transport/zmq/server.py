@@ -73,14 +73,17 @@ class Server:
         access: Access | None = None,
         for_readers: CallHandler | None = None,
         lanes: int = 1,
+        for_other_protocols: CallHandler | None = None,
     ) -> None:
         """Start serving on the socket `listening`.
 
         `verifying`: the thread pool that verifies chunks.
         `for_readers`: the handler for calls from peers with a read-only key.
         `lanes`: the number of sender threads.
+        `for_other_protocols`: the handler for calls from peers with another protocol number.
         """
         self._for_readers = for_readers or _refuse_reader
+        self._for_other_protocols = for_other_protocols
         self._loop = asyncio.get_running_loop()
         self._source = source
         self._handler = handler
@@ -112,9 +115,7 @@ class Server:
         try:
             message, payload = decode_at_holder(parts)
         except ForeignVersionError as error:
-            self._counters.malformed += 1
-            if error.tag in (Call.__struct_config__.tag, ReadRequest.__struct_config__.tag):
-                self._refuse(peer, error.request_id, str(error))
+            self._receive_other_protocol(peer, error, parts)
             return
         except FrameError:
             self._counters.malformed += 1
@@ -126,7 +127,8 @@ class Server:
 
         match message:
             case Call():
-                self._call(peer, message.id, payload)
+                handler = self._for_readers if self._port.is_read_only(peer) else self._handler
+                self._call(peer, message, payload, handler)
             case ReadRequest():
                 self._read(peer, message, payload)
             case CreditGrant():
@@ -136,6 +138,16 @@ class Server:
                 self._cancel(peer, message.id)
             case CorruptChunkReport():
                 self._suspect(peer, payload)
+
+    def _receive_other_protocol(self, peer: bytes, error: ForeignVersionError, parts: list[bytes]) -> None:
+        is_call = error.tag == Call.__struct_config__.tag
+        if is_call and len(parts) == 2 and self._for_other_protocols and not self._port.is_read_only(peer):
+            self._call(peer, Call(error.version, error.request_id), parts[1], self._for_other_protocols)
+            return
+
+        self._counters.malformed += 1
+        if is_call or error.tag == ReadRequest.__struct_config__.tag:
+            self._refuse(peer, error.request_id, str(error))
 
     def _refuse_chunks(self, peer: bytes, request_id: int) -> None:
         """Refuse a message about chunks on a connection that is only for calls."""
@@ -160,7 +172,8 @@ class Server:
         else:
             self._counters.refused += 1
 
-    def _call(self, peer: bytes, call_id: int, request: bytes) -> None:
+    def _call(self, peer: bytes, call: Call, request: bytes, handler: CallHandler) -> None:
+        call_id = call.id
         if (peer, call_id) in self._calls:
             self._counters.malformed += 1
         elif self._per_caller[peer] >= CALLS_PER_PEER_MAX or len(self._calls) >= CALLS_SERVED_MAX:
@@ -168,13 +181,14 @@ class Server:
             self._refuse(peer, call_id, "too many calls at once")
         else:
             self._per_caller[peer] += 1
-            task = self._loop.create_task(self._answer(peer, call_id, request))
+            task = self._loop.create_task(self._answer(peer, call, request, handler))
             self._calls[peer, call_id] = task
             task.add_done_callback(lambda _: self._answered(peer, call_id))
 
-    async def _answer(self, peer: bytes, call_id: int, request: bytes) -> None:
+    async def _answer(self, peer: bytes, call: Call, request: bytes, handler: CallHandler) -> None:
+        """An answer has the caller's protocol number. A refusal has ours, so that the caller can name both."""
+        call_id = call.id
         try:
-            handler = self._for_readers if self._port.is_read_only(peer) else self._handler
             answer = await handler(request)
         except KVMeshError as error:
             self._refuse(peer, call_id, str(error))
@@ -186,7 +200,7 @@ class Server:
                 log.error("a response of %d bytes exceeds the limit of %d", len(answer), MESSAGE_BYTES_MAX)
                 self._refuse(peer, call_id, "internal error")
             else:
-                self._send(peer, Answer(MESH_PROTOCOL_VERSION, call_id), answer)
+                self._send(peer, Answer(call.version, call_id), answer)
 
     def _answered(self, peer: bytes, call_id: int) -> None:
         del self._calls[peer, call_id]

@@ -66,6 +66,7 @@ async def open_zmq(
     *,
     access: Access | None = None,
     for_readers: CallHandler | None = None,
+    for_other_protocols: CallHandler | None = None,
     insecure: bool = False,
     lanes: int | None = None,
 ) -> ZmqTransport:
@@ -74,6 +75,7 @@ async def open_zmq(
     `access`: if given, peers need a key of the cluster, and the connections are encrypted. If it is a read-only key,
     this transport can only make calls.
     `for_readers`: the handler for calls from peers with a read-only key. Such peers cannot read chunks.
+    `for_other_protocols`: the handler for calls from peers with another protocol number. By default they are refused.
     `insecure`: allow a non-loopback `host` without `access`.
     `lanes`: the number of threads for chunk data in each direction; by default `lane_count()`.
     """
@@ -82,7 +84,7 @@ async def open_zmq(
         check_loopback(host)
     if lanes is None:
         lanes = lane_count()
-    return ZmqTransport(host, port, source, handler, access, for_readers, lanes)
+    return ZmqTransport(host, port, source, handler, access, for_readers, lanes, for_other_protocols)
 
 
 class ZmqTransport(Transport):
@@ -97,6 +99,7 @@ class ZmqTransport(Transport):
         access: Access | None = None,
         for_readers: CallHandler | None = None,
         lanes: int = 1,
+        for_other_protocols: CallHandler | None = None,
     ) -> None:
         listening, self._address = listen(host, port)
         self._encrypts_chunks = access is not None and not access.clear_bulk
@@ -117,7 +120,15 @@ class ZmqTransport(Transport):
         """Threads that verify chunks for peers."""
         # The server comes last, because it starts accepting peers at once.
         self._server = Server(
-            listening, source, handler, self.verifying, self._loop_counters, access, for_readers, lanes
+            listening,
+            source,
+            handler,
+            self.verifying,
+            self._loop_counters,
+            access,
+            for_readers,
+            lanes,
+            for_other_protocols,
         )
         self._closing: asyncio.Task[None] | None = None
 

@@ -20,6 +20,7 @@ metadata:
     {{- include "kvmesh.labels" (list . "router") | nindent 4 }}
 spec:
   replicas: {{ int .Values.router.replicas }}
+  strategy: {rollingUpdate: {maxUnavailable: 0}} # a new router may stay unready until the agents are upgraded
   selector:
     matchLabels: {{ include "kvmesh.selector" (list . "router") }}
   template:

@@ -65,7 +65,9 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         self._notices = Notices(log)
         self._settings = identity.settings(storage_config.extra_config or {}, self._notices)
 
-        self._link = AgentLink(connect_to(self._settings.get("socket")), log=log)
+        is_first = _is_first_rank(storage_config)
+        url = self._settings.get("engine_url", "")
+        self._link = AgentLink(connect_to(self._settings.get("socket"), url if is_first else ""), log=log)
         self._backend = Backend(
             self._link,
             self._settings.get("deadline_s"),
@@ -85,11 +87,9 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
             self._watch.use_name(self._settings.get("revision"))
         self._spaces = PoolSpaces(self._find_model, self._notices, self._settings.get("tenant", ""), self._watch)
 
-        is_first = _is_first_rank(storage_config)
         if is_first:
             warn_if_untested("SGLang", __version__, self._notices)
 
-        url = self._settings.get("engine_url", "")
         serving = Serving(_served_name, url, storage_config.pp_size, _add_server, _is_buffer_only)
         self._reporter = Reporter(
             self._link,

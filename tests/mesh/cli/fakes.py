@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 import pytest
 import typer
 
@@ -15,6 +16,9 @@ from kvmesh.cli.doctor.finding import Finding
 from kvmesh.cli.doctor.running import check_running
 from kvmesh.client.cluster import ServedModel
 from kvmesh.keys.namespace import Namespace
+from kvmesh.problems.find import find_problems
+from kvmesh.problems.state import ClusterState, NodeStats
+from tests.support.responses import member_row, nodes_response
 
 SPACE = {
     "model": "m", "revision": "r", "dtype": "float32", "layers": 1, "kv_heads": 1, "head_dim": 4, "chunk_tokens": 8
@@ -80,7 +84,12 @@ class FakeClusterClient:
         return document
 
     def nodes(self) -> Any:
-        return self._document("nodes") if "nodes" in self.documents else {"nodes": []}
+        return self._document("nodes") if "nodes" in self.documents else nodes_response()
+
+    def problems(self) -> Any:
+        view = self.nodes()
+        stats = {row["name"]: msgspec.convert(self.stats(), NodeStats) for row in view["nodes"][:1]}
+        return find_problems(ClusterState(view, stats)) if stats else []
 
     def stats(self) -> Any:
         return self.documents.get("stats", {})
@@ -218,6 +227,6 @@ class FakeHit:
 
 def findings_of(stats: Mapping[str, Any], check: str) -> list[Finding]:
     """Run ``kvmesh doctor``'s checks on a fake agent that reports `stats`, and return the findings named `check`."""
-    view = {"nodes": [{"name": "a", "role": "agent", "state": "alive", "address": "a:1", "meta": {}}]}
+    view = nodes_response(member_row("a"))
     findings = check_running(FakeClusterClient({"nodes": view, "stats": stats}))
     return [finding for finding in findings if finding.name == check]

@@ -130,7 +130,7 @@ def test_map_of_64_nodes_lists_the_holders(capsys, monkeypatch, name_of, wide):
         {names[5]: ["ram", "ram", "disk", "disk"], names[9]: ["ram"] * 4},
         dict.fromkeys(names[:30], ["gpu"] * 4),
     )
-    facts = {"model": MODEL, "chunks": 390, "gets": 1200, "saved_prefill_s": 900.0}
+    facts = {"model": MODEL, "served_as": "", "label": "", "chunks": 390, "gets": 1200, "saved_prefill_s": 900.0}
     monkeypatch.setenv("COLUMNS", str(wide))
     print_prefixes([{"key": "ab" * 32, "holders": holders, **facts} for holders in holdings], names)
 

@@ -62,13 +62,18 @@ def test_top_table_ends_with_a_totals_row():
         return {
             "name": name,
             "answers": True,
+            "cache_node": False,
             "missed_chunks": {"absent": 1},
             "prompt_tokens": tokens,
             **counts,
             **sizes,
         }
 
-    nodes = [node("a", {"peer": 300}), node("b", {"computed": 100}), {"name": "c", "answers": False}]
+    nodes = [
+        node("a", {"peer": 300}),
+        node("b", {"computed": 100}),
+        {"name": "c", "answers": False, "cache_node": False},
+    ]
     total = ["total", "75.0%", "8", "absent:2", "2.0 KiB", "0 B", "25% of 2.0 KiB", "4.0s"]
     assert view_table(By.NODE, {"nodes": nodes})[1][-1] == total
     assert view_table(By.NODE, {"nodes": nodes}, {"a": nodes[0] | {"bytes_in": 0}}, 2.0)[1][-1][4] == "512 B/s"

@@ -235,7 +235,7 @@ def test_config_file_accepts_toml_numbers(cli: Cli, given: Given, tmp_path: Path
         (
             "[proxy]\nname = 'r'",
             "body-memory, control-all, access-log, trace, trace-size, "
-            "sort-tools, no-breaks, no-second-copies, "
+            "sort-tools, no-breaks, "
             "gateway-port, gateway-tls, and the tables [agent] and "
             "[controller] and [router]",
         ),

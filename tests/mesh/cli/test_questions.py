@@ -8,32 +8,33 @@ import pytest
 from rich.console import Console
 
 from kvmesh.cli import live, options
+from kvmesh.cli.cluster import SCORE_TERMS
 from kvmesh.keys.namespace import Namespace
 from kvmesh.transport.errors import AgentUnavailableError, SettingsError
 from tests.mesh.cli.fakes import SPACE, Cli, FakeClusterClient
+from tests.support.responses import map_response, member_row, nodes_response
 
 KEY = "ab" * 32
-NODE: dict[str, Any] = {
-    "name": "inference-node-eu-17.example", "role": "controller", "state": "suspect", "address": "127.0.0.1:41235",
-    "epoch": 1795516800123, "seq": 2, "chunks": 12345, "bytes": 123 << 30, "rtt_s": 0.00031, "head_age_s": 0.4,
-    "up_s": 7300.0,
-    "meta": {"host": "h", "gpus": "8xH100", "cpus": "96", "memory_bytes": str(2048 << 30)},
-}  # fmt: skip
+NODE = member_row(
+    "inference-node-eu-17.example", role="controller", state="suspect", address="127.0.0.1:41235", chunks=12345,
+    bytes=123 << 30, rtt_s=0.00031, head_age_s=0.4, up_s=7300.0,
+    meta={"host": "h", "gpus": "8xH100", "cpus": "96", "memory_bytes": str(2048 << 30)},
+)  # fmt: skip
 PLAIN = {**NODE, "name": "n2", "rtt_s": None, "head_age_s": None, "up_s": None, "meta": {"cpus": "many"}}
-NODES = {"nodes": [NODE, PLAIN]}
-MAP = {
-    "complete": False,
-    "entries": 12345,
-    "namespaces": [
+NODES = nodes_response(NODE, PLAIN)
+MAP = map_response(
+    complete=False,
+    entries=12345,
+    namespaces=[
         {"id": "0" * 32, "model": "SmolLM2-135M", "dtype": "bfloat16", "layout": "torch", "shard": [0, 2],
          "chunks": 12345, "bytes": 1 << 30},
-        {"id": "1" * 32, "chunks": 1, "bytes": 1},
+        {"id": "1" * 32, "model": "", "chunks": 1, "bytes": 1},
     ],
-    "nodes": [
+    nodes=[
         {"name": "n1", "chunks": 12345, "bytes": 1 << 30, "tiers": {"ram": 12345}},
         {"name": "n2", "chunks": 3, "bytes": 1, "tiers": {"disk": 3}},
     ],
-}  # fmt: skip
+)  # fmt: skip
 FOUND = {"chunks": 6, "holders": [{"node": "n1", "run_chunks": 5, "tier": "ram"}]}
 
 
@@ -80,7 +81,7 @@ def test_nodes_table_fits_80_columns(cli: Cli):
 
 def test_80_column_nodes_table_includes_last_change_time_if_names_are_short(cli: Cli):
     serf = {**PLAIN, "name": "s1", "role": "serf", "epoch": 0, "meta": {"dc": "x"}}
-    cli.answer(FakeClusterClient({"nodes": {"nodes": [{**NODE, "name": "n1"}, serf]}}))
+    cli.answer(FakeClusterClient({"nodes": nodes_response({**NODE, "name": "n1"}, serf)}))
     header, first, second = cli("nodes", env={"COLUMNS": "80"}).out.splitlines()
     assert header.split() == ["name", "role", "state", "address", "chunks", "bytes", "changed", "rtt"]
     assert first.split()[-3:] == ["0.4s", "0.31", "ms"]
@@ -100,13 +101,13 @@ def test_piped_nodes_table_has_all_columns_and_one_line_per_node(cli: Cli):
 
 def test_node_rows_are_sorted_regardless_of_member_order(cli: Cli):
     own, others = {**PLAIN, "name": "z"}, [{**PLAIN, "name": name} for name in ("c", "a", "b")]
-    cli.answer(FakeClusterClient({"nodes": {"nodes": [own, *others]}}))
+    cli.answer(FakeClusterClient({"nodes": nodes_response(own, *others)}))
     assert [line.split()[0] for line in cli("nodes").out.splitlines()[1:]] == ["z", "a", "b", "c"]
     assert [node["name"] for node in json.loads(cli("nodes", "--json").out)["nodes"]] == ["z", "a", "b", "c"]
 
 
 def test_nodes_exits_1_without_nodes(cli: Cli):
-    cli.answer(FakeClusterClient({"nodes": {"nodes": []}}))
+    cli.answer(FakeClusterClient({"nodes": nodes_response()}))
     assert cli("nodes").code == 1
 
 
@@ -143,18 +144,15 @@ def test_prompt_query_error_mentions_that_the_node_has_not_joined(agents, cli: C
     assert (ran.code, "has not reached a peer at --join" in ran.err) == (2, True)
 
 
-@pytest.mark.parametrize(
-    ("peers", "is_cut_off"), [("failed", True), ("failed left", True), ("failed alive", False), ("left", False)]
-)
-def test_map_does_not_report_complete_index_after_losing_all_peers(cli: Cli, peers, is_cut_off):
-    view = {"nodes": [NODE | {"state": state} for state in ["alive", *peers.split()]]}
-    cli.answer(FakeClusterClient({"nodes": view, "map": MAP | {"complete": True}}))
+@pytest.mark.parametrize("gap", ["", "this node has lost all of its peers: check them"])
+def test_map_does_not_report_complete_index_while_the_view_has_a_gap(cli: Cli, gap):
+    cli.answer(FakeClusterClient({"nodes": NODES | {"view_gap": gap}, "map": MAP | {"complete": True}}))
     ran = cli("map")
-    assert ("lost all of its peers" in ran.err, "is complete" in ran.out) == (is_cut_off, not is_cut_off)
+    assert ("lost all of its peers" in ran.err, "is complete" in ran.out) == (bool(gap), not gap)
 
 
 def test_map_succeeds_on_empty_index(cli: Cli):
-    cli.answer(FakeClusterClient({"map": {"complete": True, "entries": 0, "namespaces": [], "nodes": []}}))
+    cli.answer(FakeClusterClient({"map": map_response()}))
     ran = cli("map")
     assert (ran.code, ran.out) == (0, "0 chunks on 0 nodes; the index is complete\n")
 
@@ -178,6 +176,7 @@ def test_locate_reports_uncached_prompt(cli: Cli):
 
 def test_route_prints_costs_and_chosen_node(cli: Cli, tmp_path: Path):
     parts = {"queue_s": 0.0, "fetch_s": 0.0012, "prefill_s": 1.5, "total_s": 1.5012}
+    parts["score"] = dict.fromkeys(SCORE_TERMS, 0.0)
     rows = [
         {"node": "inference-node-eu-17.example", **parts, "assumed": ["queue"]},
         {"node": "b", **parts, "assumed": []},
@@ -245,7 +244,7 @@ def test_cluster_client_rejects_conflicting_or_invalid_target():
 
 def test_nodes_watch_keeps_refreshing_across_an_agent_restart(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     conflict = {"name": "n3", "address": "127.0.0.1:1", "other_address": "127.0.0.1:2"}
-    last = {"nodes": [{**PLAIN, "name": "n3"}], "conflicts": [conflict]}
+    last = nodes_response({**PLAIN, "name": "n3"}, conflicts=[conflict])
     answers = [NODES, AgentUnavailableError("it is gone"), last]
     client = FakeClusterClient({"nodes": answers[0]})
     cli.answer(client)

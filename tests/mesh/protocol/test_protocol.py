@@ -102,12 +102,12 @@ def test_request_with_unknown_or_wrong_types_is_rejected(body: bytes) -> None:
         p.decode_request(body)
 
 
-def test_hello_version_is_readable_from_any_protocol_version() -> None:
-    later = msgspec.msgpack.encode(["hello", 0, AGENT_PROTOCOL_VERSION + 7, "new field", {"and": "more"}])
-    assert p.hello_version(later) == AGENT_PROTOCOL_VERSION + 7
+def test_hello_is_readable_from_any_protocol_version() -> None:
+    later = msgspec.msgpack.encode(["hello", 0, AGENT_PROTOCOL_VERSION + 7, 1, "id", "http://e", {"a": "new field"}])
+    assert p.decode_hello(later) == p.Hello(0, AGENT_PROTOCOL_VERSION + 7, 1, "id", "http://e")
     for body in (b"", b"\xff", msgspec.msgpack.encode(["get", 1, 2]), msgspec.msgpack.encode(["hello", 1])):
         with pytest.raises(ProtocolError, match="hello"):
-            p.hello_version(body)
+            p.decode_hello(body)
 
 
 def test_errors_keep_their_type_and_message_across_the_socket() -> None:

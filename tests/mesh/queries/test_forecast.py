@@ -54,7 +54,15 @@ def test_forecast_sums_the_misses_within_the_size_of_the_memory():
         {"period_s": 1, "tokens": {"evicted": 500_000}},
         {"period_s": 1, "tokens": {}, "evicted_by_distance": {"x": 500_000, "1": 500_000}},
     ],
-    ids=["few tokens", "under a point", "unknown age", "after a far miss", "after a lost host", "0.6.0", "malformed"],
+    ids=[
+        "few tokens",
+        "under a point",
+        "unknown age",
+        "after a far miss",
+        "after a lost host",
+        "no sizes",
+        "malformed",
+    ],
 )
 def test_no_forecast_without_evidence(agent):
     assert forecast([agent], 4 * GIB, has_disks=False) is None

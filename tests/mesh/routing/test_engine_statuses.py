@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.protocol.engine_report import REFUSAL, EngineReport, Notice
 from kvmesh.protocol.responses.nodes import state_text
 from kvmesh.router.engine_state import EngineState
 from kvmesh.routing.engine_loads import EngineLoads, ProcessId
@@ -105,3 +105,14 @@ def test_prefill_rate_that_would_overflow_is_ignored(rate):
         table.tell_rate(ProcessId(1, token), 0, rate)
 
     assert table.load(0, {}).prefill_tokens_per_s == 100.0
+
+
+def test_refused_engine_is_listed_without_a_cache_while_it_keeps_trying():
+    table = EngineLoads()
+    for now in (0, 7, 14):
+        table.tell_refused(ProcessId(1, "a"), now, URL, Notice("why", "what to do", REFUSAL))
+        load = table.load(now + 7, {})
+        assert (load.engines, states(table, now + 7)) == ((URL,), ["up"])
+        assert load.of(URL).report.has_notice(REFUSAL)
+
+    assert (table.load(30, {}).engines, states(table, 30), table.processes(30)) == ((), [], [])

@@ -18,6 +18,7 @@ from kvmesh.sessions import socket_file as places
 from kvmesh.sessions.listener import Listener
 from kvmesh.sessions.socket_file import SocketFile, listens
 from kvmesh.transport.errors import AgentUnavailableError, SettingsError
+from tests.support.next_protocol import refused_engines
 from tests.support.waiting import wait_until
 
 
@@ -184,3 +185,17 @@ def test_clients_can_reconnect_after_the_socket_directory_is_removed(tmp_path: P
         await listener.close()
 
     asyncio.run(use())
+
+
+def test_another_user_cannot_give_routers_a_url_by_a_wrong_protocol(agents, monkeypatch) -> None:
+    agent = agents.start("a")
+    monkeypatch.setattr("kvmesh.client.connection.AGENT_PROTOCOL_VERSION", 0)
+
+    with pytest.raises(AgentUnavailableError, match="protocol version"):
+        AgentSocket(agent.settings.socket, timeout_s=5, engine_url="http://own")
+
+    monkeypatch.setattr(listening, "_other_user", lambda _connection: 4321)
+    with pytest.raises(AgentUnavailableError, match="--socket-group"):
+        AgentSocket(agent.settings.socket, timeout_s=5, engine_url="http://stranger")
+
+    assert refused_engines(agents, agent) == ["http://own"]

@@ -6,6 +6,7 @@ import logging
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -85,8 +86,8 @@ class FakeDiscovery:
         self.others = 0
         self.join_refusal = ""
 
-    def members(self) -> range:
-        return range(1 + self.others)
+    def members(self) -> list[SimpleNamespace]:
+        return [SimpleNamespace(role="agent", state="alive", protocol_version=1)] * (1 + self.others)
 
 
 def test_process_becomes_ready_once_synced_and_stays_ready_barring_a_fault() -> None:

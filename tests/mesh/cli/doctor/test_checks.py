@@ -80,7 +80,7 @@ def refuse(error: Exception) -> Callable[[Path], FakeMesh]:
     ],
 )
 def test_doctor_reports_disk_state_and_wear(changes: dict[str, Any], status: str, says: str) -> None:
-    disk = {"path": "/mnt", "chunks": 7, "writes_a_day": 0.25, "state": "used"} | changes
+    disk = {"path": "/mnt", "chunks": 7, "writes_a_day": 0.25, "state": "used", "is_slot": False} | changes
     [finding] = findings_of({"disk": {"disks": [disk]}}, "disk")
     assert finding.status == status
     assert says in finding.what

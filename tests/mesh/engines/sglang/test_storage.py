@@ -26,6 +26,7 @@ from tests.mesh.engines.sglang.support import PAGES, contents, equal, host_pool,
 from tests.mesh.engines.sglang.weights import Rank
 from tests.support.agents import LocalAgents
 from tests.support.chunks import pair
+from tests.support.next_protocol import refused_engines
 from tests.support.waiting import wait_until
 
 if True:  # after the support module, which makes SGLang importable
@@ -426,6 +427,15 @@ def test_a_prefill_server_with_an_engine_url_gets_a_warning(agents, attach, mode
         attach("a", host_pool("page_first"), args=args, extra={"engine_url": "http://127.0.0.1:1"})
 
     assert caplog.text.count("put SGLang's gateway in front") == 1
+
+
+def test_routers_learn_the_url_of_an_engine_that_its_agent_refuses(agents, attach, monkeypatch) -> None:
+    agent = agents.start("a")
+    monkeypatch.setattr("kvmesh.sessions.handshake.AGENT_PROTOCOL_VERSION", 99)
+
+    attach("a", host_pool("page_first"), extra={"engine_url": "http://node1:8000"})
+
+    wait_until(lambda: refused_engines(agents, agent) == ["http://node1:8000"], 10, "it is listed")
 
 
 def test_full_agent_keeps_prefix_of_prompt_saved_in_batches(agents: LocalAgents, attach: Attach) -> None:

@@ -29,6 +29,7 @@ from tests.mesh.engines.vllm.engine_core import EngineCore
 from tests.mesh.engines.vllm.interface import CONNECTOR, BlockPool, connector
 from tests.mesh.engines.vllm.worker_hooks import after_forward, before_forward
 from tests.support.agents import LocalAgents
+from tests.support.next_protocol import refused_engines
 from tests.support.waiting import wait_until
 
 __all__ = ["connector"]
@@ -39,9 +40,9 @@ BLOCK, BLOCKS = 16, 24
 class ConnectorPair:
     """A connector of each role, without a scheduler: the test decides what is scheduled, and in which blocks."""
 
-    def __init__(self, module: Any, folder: Path, socket: Path) -> None:
+    def __init__(self, module: Any, folder: Path, socket: Path, **settings: Any) -> None:
         config = config_of(folder)
-        extra = {"socket": str(socket), "revision": "r", "chunk_tokens": 32}
+        extra = {"socket": str(socket), "revision": "r", "chunk_tokens": 32, **settings}
         config.kv_transfer_config = Fields(
             kv_connector="MeshConnector",
             kv_connector_extra_config=extra,
@@ -101,8 +102,8 @@ def start(connector: Any, tmp_path: Path, agents: LocalAgents) -> Iterator[Calla
     agents.start("a")
     engines: list[ConnectorPair] = []
 
-    def new() -> ConnectorPair:
-        engines.append(ConnectorPair(connector, tmp_path, agents.directory / "a.sock"))
+    def new(**settings: Any) -> ConnectorPair:
+        engines.append(ConnectorPair(connector, tmp_path, agents.directory / "a.sock", **settings))
         return engines[-1]
 
     yield new
@@ -437,3 +438,11 @@ def test_connector_under_an_unknown_release_still_reports_its_model_and_why(star
     assert (refusal["cause"], untested["cause"]) == ("connector_refusal", "connector_warning")
     assert refusal["evidence"].startswith("m: kvmesh does not share")
     assert refusal["remedy"].startswith("upgrade kvmesh" if "field" in fault else "see their log")
+
+
+def test_routers_learn_the_url_of_an_engine_that_its_agent_refuses(start, agents, monkeypatch) -> None:
+    monkeypatch.setattr("kvmesh.sessions.handshake.AGENT_PROTOCOL_VERSION", 99)
+
+    start(engine_url="http://node1:8000").step({})
+
+    wait_until(lambda: refused_engines(agents, agents.entered["a"]) == ["http://node1:8000"], 10, "it is listed")

@@ -1,4 +1,4 @@
-"""Agents of each release and of this tree exchange chunks over encrypted TCP, in fetches and in drains."""
+"""Agents of the last release and of this tree exchange chunks over encrypted TCP, in fetches and in drains."""
 
 import pytest
 
@@ -14,12 +14,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture
-def meshes(tmp_path, commit):
+def meshes(tmp_path):
     """Clients of a released agent, and of a current one that has a disk."""
     Keyring([generate_key()]).save(tmp_path / "key")
     flags = ["--key-file", str(tmp_path / "key"), "--transports", "zmq"]
 
-    with Cluster(tmp_path, old.environment(tmp_path / "released", commit)) as earlier, Cluster(tmp_path) as today:
+    with Cluster(tmp_path, old.environment(tmp_path / "released")) as earlier, Cluster(tmp_path) as today:
         released = earlier.agent("old", flags=flags)
         current = today.agent("new", join=[released.gossip_address], flags=[*flags, "--disk", f"{tmp_path}:64MiB"])
         with kvmesh.connect(released.socket) as first, kvmesh.connect(current.socket) as second:
@@ -33,7 +33,6 @@ def store(holder, reader, space, seed, chunks):
     return keys
 
 
-@pytest.mark.parametrize("commit", old.PROTOCOLS)
 def test_released_and_current_agents_read_from_each_other_encrypted(meshes):
     for seed, (holder, reader) in enumerate([meshes, meshes[::-1]]):
         for size_bytes, chunks in ((10 * MIB, 1), (1152 * KIB, 8), (248 * KIB, 16)):
@@ -41,7 +40,6 @@ def test_released_and_current_agents_read_from_each_other_encrypted(meshes):
             assert content.get(reader, space, store(holder, reader, space, seed, chunks), 30)[0] == chunks
 
 
-@pytest.mark.parametrize("commit", ["121deb4f", "9605edf8", "819b89d2"])
 @pytest.mark.parametrize("leaves", [0, 1], ids=["released", "current"])
 def test_released_and_current_agents_drain_to_each_other(meshes, leaves):
     leaving, staying = meshes[leaves], meshes[1 - leaves]
@@ -50,3 +48,17 @@ def test_released_and_current_agents_drain_to_each_other(meshes, leaves):
 
     assert not leaving.drain()["lost"]["chunks"]
     assert staying.lookup(space, keys).local == 16
+
+
+@pytest.mark.parametrize("entry", [0, 1], ids=["released", "current"])
+def test_purge_through_either_release_deletes_the_copies_on_both(meshes, entry):
+    space = content.space_of(8 * KIB)
+    for seed, (holder, reader) in enumerate([meshes, meshes[::-1]]):
+        keys = store(holder, reader, space, seed, 4)
+        assert content.get(reader, space, keys, 30)[0] == 4
+        holder.keep(keys, 60, label="late")
+
+    wait_until(lambda: meshes[entry].purge(label="late", dry_run=True)["complete"], 20, "the disk is open")
+    done = meshes[entry].purge(label="late")
+
+    assert (done["complete"], done["chunks"]) == (True, 16)
