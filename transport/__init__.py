@@ -1,6 +1,6 @@
 """The data plane: transfers chunks between nodes over TCP, shared memory or RDMA.
 
-This package imports no other kvmesh package; `discovery` and `mesh` import it. Its public names load lazily, because
+This package imports no other kvmesh package; `discovery` and `mesh` import it. Its exports load lazily, because
 everything imports `kvmesh.transport.errors` and `limits`. That includes ``kvmesh --help``, which needs neither zmq nor
 numpy nor asyncio.
 """
@@ -9,41 +9,15 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from kvmesh.transport.interface import (
-        CallHandler,
-        ChunkSource,
-        Landing,
-        Loan,
-        Outcome,
-        Reading,
-        Transport,
-        TransportStats,
-        Want,
-    )
-    from kvmesh.transport.memory import MemoryNetwork
-    from kvmesh.transport.zmq.transport import ZmqTransport, open_zmq
+    from kvmesh.transport.interface import ChunkSource, Transport
+    from kvmesh.transport.zmq.transport import open_zmq
 
-_HOMES = {"MemoryNetwork": ".memory", "ZmqTransport": ".zmq.transport", "open_zmq": ".zmq.transport"}
+_HOMES = {"ChunkSource": ".interface", "Transport": ".interface", "open_zmq": ".zmq.transport"}
 
-__all__ = [
-    "CallHandler",
-    "ChunkSource",
-    "Landing",
-    "Loan",
-    "MemoryNetwork",
-    "Outcome",
-    "Reading",
-    "Transport",
-    "TransportStats",
-    "Want",
-    "ZmqTransport",
-    "open_zmq",
-]
+__all__ = ["ChunkSource", "Transport", "open_zmq"]
 
 
 def __getattr__(name: str) -> Any:
-    if name not in __all__:
+    if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-    module = import_module(_HOMES.get(name, ".interface"), __name__)
-    return getattr(module, name)
+    return getattr(import_module(_HOMES[name], __name__), name)

@@ -398,7 +398,7 @@ class GossipMembership:
             state=state,
             address=address,
             epoch=meta.epoch,
-            protocol_version=meta.versions[1],
+            protocol_version=meta.protocol_version,
             last_seen=node.seen_at,
             rtt_s=node.rtt_s,
             head=head,

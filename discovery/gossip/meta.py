@@ -4,7 +4,7 @@
 
     tag         meaning                                           valid values
     role        the kind of process                               agent, controller or router
-    kvmesh      the mesh protocol versions, "oldest-newest"       1 to 255; this tag marks a kvmesh node
+    kvmesh      the mesh protocol number N, as "N-N"              1 to 255; this tag marks a kvmesh node
     mesh_port   the port of the node's transport                  1 to 65535
     epoch       the node's start time                             u64
     key         its public key in base64url, if it has one        32 bytes
@@ -57,8 +57,7 @@ class NodeMeta:
     role: Role
     mesh_port: int
     epoch: int
-    versions: tuple[int, int] = (MESH_PROTOCOL_VERSION, MESH_PROTOCOL_VERSION)
-    """The oldest and the newest mesh protocol version that the node supports."""
+    protocol_version: int = MESH_PROTOCOL_VERSION
     public_key: bytes = b""
     """32 bytes, or empty if the node has no key."""
     facts: Mapping[str, str] = field(default_factory=dict)
@@ -71,7 +70,7 @@ class NodeMeta:
         first."""
         tags = {
             "role": self.role,
-            "kvmesh": f"{self.versions[0]}-{self.versions[1]}",
+            "kvmesh": f"{self.protocol_version}-{self.protocol_version}",
             "mesh_port": str(self.mesh_port),
             "epoch": str(self.epoch),
         }
@@ -135,11 +134,6 @@ def _parse_tags(tags: Mapping[str, str]) -> NodeMeta:
     if role is None:
         raise ProtocolError(f"node metadata: role {tags.get('role', '')!r} is not one of {', '.join(ROLES)}")
 
-    oldest, _, newest = tags["kvmesh"].partition("-")
-    versions = _parse_number("kvmesh", oldest, 1, _VERSION_MAX), _parse_number("kvmesh", newest, 1, _VERSION_MAX)
-    if versions[0] > versions[1]:
-        raise ProtocolError(f"node metadata: the protocol version range {tags['kvmesh']} is empty")
-
     facts = {name: value for name, value in tags.items() if name not in _RESERVED_TAGS}
     if len(tags) > META_ITEMS_MAX or any(len(value) > META_CHARS_MAX for value in facts.values()):
         raise ProtocolError(f"node metadata has {len(tags)} tags: the limit is {META_ITEMS_MAX}")
@@ -148,7 +142,7 @@ def _parse_tags(tags: Mapping[str, str]) -> NodeMeta:
         role=role,
         mesh_port=_parse_number("mesh_port", tags.get("mesh_port", ""), 1, 65535),
         epoch=_parse_number("epoch", tags.get("epoch", ""), 0, 2**64 - 1),
-        versions=versions,
+        protocol_version=_parse_number("kvmesh", tags["kvmesh"].partition("-")[2], 1, _VERSION_MAX),
         public_key=_parse_public_key(tags["key"]) if "key" in tags else b"",
         moves=_parse_number("moves", tags.get("moves", "0"), 0, 2**64 - 1),
         facts=facts,

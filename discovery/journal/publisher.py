@@ -106,7 +106,7 @@ class Publisher:
                 return self._page(request, now)
 
     def with_links(self, answer: Answer) -> Answer:
-        """Add to `answer` the base namespace of each salted namespace in it. For followers that sent `LinksRequest`."""
+        """Add to `answer` the base namespace of each salted namespace in it."""
         links = self._journal.holdings.tally.links
         if not links or not isinstance(answer, Entries | SnapshotPage):
             return answer

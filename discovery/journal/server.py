@@ -52,8 +52,6 @@ class JournalServer:
 
         self._long_polls: dict[int, EntriesRequest] = {}
         """The open long polls by token, oldest first."""
-        self._wants_links: set[int] = set()
-        """The tokens of the long polls that came in a `LinksRequest`."""
         self._poll_ends = Alarms[int]()
         self._gather_until = NEVER
         """When to answer all long polls with the entries that were collected."""
@@ -66,7 +64,6 @@ class JournalServer:
 
     def serve(self, token: int, message: JournalRequest | LinksRequest, now: float) -> list[Action]:
         """Answer a request, or hold it open as a long poll."""
-        wants_links = isinstance(message, LinksRequest)
         request = message.request if isinstance(message, LinksRequest) else message
         assert isinstance(request, JournalRequest)
         if self.publisher is None:
@@ -79,25 +76,22 @@ class JournalServer:
 
         if isinstance(request, EntriesRequest) and len(self._long_polls) < LONG_POLLS_MAX:
             if answer is None:
-                self._hold(token, request, now, wants_links=wants_links)
+                self._hold(token, request, now)
                 return []
             round_at = self._next_round_at(request.seq, now)
             if now < round_at and _is_small_batch(answer):
-                self._hold(token, request, now, wants_links=wants_links)
+                self._hold(token, request, now)
                 self._gather_until = min(self._gather_until, round_at)
                 return []
 
         if answer is None:
             return [Reply(token, self.publisher.nothing_new())]
         self._count_round(now)
-        if wants_links:
-            return [Reply(token, self.publisher.with_links(answer))]
-        return [Reply(token, answer)]
+        return [Reply(token, self.publisher.with_links(answer))]
 
     def cancel(self, token: int) -> None:
         """Forget a long poll whose follower has stopped waiting."""
         self._long_polls.pop(token, None)
-        self._wants_links.discard(token)
         self._poll_ends.set(token, NEVER)
 
     def journal_changed(self, now: float) -> None:
@@ -123,10 +117,8 @@ class JournalServer:
         """Answer every open long poll."""
         return self._answer(list(self._long_polls), now)
 
-    def _hold(self, token: int, request: EntriesRequest, now: float, *, wants_links: bool) -> None:
+    def _hold(self, token: int, request: EntriesRequest, now: float) -> None:
         self._long_polls[token] = request
-        if wants_links:
-            self._wants_links.add(token)
         timeout_s = SLOW_POLL_S if isinstance(request, SlowEntriesRequest) else LONG_POLL_S
         self._poll_ends.set(token, now + timeout_s)
 
@@ -137,11 +129,8 @@ class JournalServer:
             request = self._long_polls.pop(token)
             self._poll_ends.set(token, NEVER)
 
-            answer: Answer = self.publisher.answer(request, now) or self.publisher.nothing_new()
-            if token in self._wants_links:
-                answer = self.publisher.with_links(answer)
-                self._wants_links.remove(token)
-            actions.append(Reply(token, answer))
+            answer = self.publisher.answer(request, now) or self.publisher.nothing_new()
+            actions.append(Reply(token, self.publisher.with_links(answer)))
         return actions
 
     def _next_round_at(self, seq: int, now: float) -> float:

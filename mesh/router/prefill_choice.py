@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from kvmesh.keys.namespace import Namespace
-from kvmesh.protocol.handover import CHAINS_MAX, PREFILL_WAIT_S_SAFE, Handover, new_handover_id
+from kvmesh.protocol.handover import CHAINS_MAX, PREFILL_WAIT_S_MAX, Handover, new_handover_id
 from kvmesh.router.candidates import Candidates
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
@@ -18,10 +18,11 @@ from kvmesh.routing.prompt_router import PromptRouter
 from kvmesh.routing.score import Cost
 
 WAIT_S_MIN: Final = 10.0
+USUAL_WAIT_S_MAX: Final = 60.0
 WAIT_FACTOR: Final = 3.0
 """The decode engine's timeout for the next chunk, as a multiple of the prefill engine's expected TTFT. The margin is
 wide because that TTFT is a rough estimate."""
-QUEUE_S_MAX: Final = PREFILL_WAIT_S_SAFE / 2
+QUEUE_S_MAX: Final = USUAL_WAIT_S_MAX / 2
 """The longest acceptable queueing delay at a prefill engine. A longer delay is accepted only if prefilling on the
 decode engine would take even longer."""
 
@@ -94,8 +95,7 @@ class PrefillChooser:
         if not engines:
             return NoPrefill("the prefill engines have other weights or settings, or have not reported them")
 
-        wait_s_max = load.report.handover_wait_s_max or PREFILL_WAIT_S_SAFE
-        queue_s_max = min(max(QUEUE_S_MAX, own_prefill_s), wait_s_max / 2, self._max_wait_s)
+        queue_s_max = min(max(QUEUE_S_MAX, own_prefill_s), PREFILL_WAIT_S_MAX / 2, self._max_wait_s)
         compared, options = Candidates(pool, self._routes, model, engines).options(prompt_for)
         choice = self._routes.weigh(options, time.monotonic(), max_wait_s=queue_s_max)
 
@@ -105,15 +105,15 @@ class PrefillChooser:
             why = f"the prefill engines have queues of over {queue_s_max:.3g} s"
             return NoPrefill(why, min(cost.queue_s for cost in choice.costs))
 
-        wait_s = round(min(_wait_s(best), wait_s_max), 1)
+        wait_s = round(min(_wait_s(best), PREFILL_WAIT_S_MAX), 1)
         expected = Handover(min(prompt.space.shard[1], CHAINS_MAX), node=best.node, wait_s=wait_s, id=new_handover_id())
         return Prefill(compared[choice.index], expected, prompt, best, self._routes.cached_tokens(prompt))
 
 
 def _wait_s(cost: Cost) -> float:
     """The decode engine's timeout for the next chunk. Even a long prefill saves chunks at every step, so only queueing
-    delay can push the timeout above `PREFILL_WAIT_S_SAFE`."""
-    usual_s = min(max(WAIT_FACTOR * cost.total_s, WAIT_S_MIN), PREFILL_WAIT_S_SAFE)
+    delay can push the timeout above `USUAL_WAIT_S_MAX`."""
+    usual_s = min(max(WAIT_FACTOR * cost.total_s, WAIT_S_MIN), USUAL_WAIT_S_MAX)
     return max(usual_s, WAIT_FACTOR * cost.queue_s)
 
 

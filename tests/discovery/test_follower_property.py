@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvmesh.discovery import TIERS
 from kvmesh.discovery.events import CallAnswered, CallFailed, CallFollowedNode, TimerFired
 from kvmesh.discovery.limits import LONG_POLL_S
 from kvmesh.discovery.membership import HeadReceived
 from kvmesh.discovery.messages import Answer
+from kvmesh.discovery.packing import TIERS
 from tests.discovery.support import SIZE, SPACE, Pair, key
 
 KEYS = [key(number, first=number % 2) for number in range(10)]

@@ -5,11 +5,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvmesh.discovery import TIERS, Journal, Record, node_id
+from kvmesh.discovery import Journal
+from kvmesh.discovery.head import node_id
 from kvmesh.discovery.journal.holdings import Holdings
-from kvmesh.discovery.journal.tally import Totals
+from kvmesh.discovery.journal.tally import Record, Totals
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, DESCRIPTIONS_MAX
-from kvmesh.discovery.packing import ADMIT, DESCRIBE, EVICT, TIER_BITS
+from kvmesh.discovery.packing import ADMIT, DESCRIBE, EVICT, TIER_BITS, TIERS
 from tests.discovery.support import OTHER_SPACE, SIZE, SPACE, key
 
 CHANGES = st.lists(st.tuples(st.booleans(), st.integers(0, 7), st.integers(0, 1), st.sampled_from(TIERS)), max_size=60)

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvmesh.discovery import HEAD_BYTES, Head, Identity, node_id
+from kvmesh.discovery import Identity
+from kvmesh.discovery.head import HEAD_BYTES, Head, node_id
 from kvmesh.discovery.limits import PEERS_TOLD_MAX
 from kvmesh.discovery.messages import (
     Busy,

@@ -15,7 +15,7 @@ from kvmesh.transport.errors import ProtocolError
 
 KEY = bytes(range(32))
 FACTS = {"host": "n1", "gpus": "8xH100", "cpus": "96", "memory_bytes": "2199023255552", "boot": "b" * 36}
-META = NodeMeta("agent", 7950, 1_700_000_000_000, (1, 3), KEY, FACTS)
+META = NodeMeta("agent", 7950, 1_700_000_000_000, 3, KEY, FACTS)
 OURS = {"role": "agent", "kvmesh": "1-1", "mesh_port": "7950", "epoch": "5"}
 
 texts = st.text(max_size=40)
@@ -24,7 +24,7 @@ metas = st.builds(
     role=st.sampled_from(ROLES),
     mesh_port=st.integers(1, 65535),
     epoch=st.integers(0, 2**64 - 1),
-    versions=st.tuples(st.integers(1, 255), st.integers(1, 255)).map(lambda pair: (min(pair), max(pair))),
+    protocol_version=st.integers(1, 255),
     public_key=st.just(b"") | st.binary(min_size=32, max_size=32),
     moves=st.integers(0, 2**64 - 1),
     facts=st.dictionaries(texts, texts, max_size=40),
@@ -39,7 +39,7 @@ def test_meta_is_encoded_as_serf_tags():
     data = META.encode()
     assert data[0] == 255
     assert msgpack.unpackb(data[1:]) == {
-        "role": "agent", "kvmesh": "1-3", "mesh_port": "7950", "epoch": "1700000000000",
+        "role": "agent", "kvmesh": "3-3", "mesh_port": "7950", "epoch": "1700000000000",
         "key": "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8", **FACTS,
     }  # fmt: skip
     assert decode_meta(data) == META
@@ -58,15 +58,15 @@ def test_meta_round_trips(meta: NodeMeta):
     assert len(data) <= NODE_META_BYTES_MAX
     found = decode_meta(data)
     assert isinstance(found, NodeMeta)
-    core = (meta.role, meta.mesh_port, meta.epoch, meta.versions, meta.public_key, meta.moves)
-    assert (found.role, found.mesh_port, found.epoch, found.versions, found.public_key, found.moves) == core
+    core = (meta.role, meta.mesh_port, meta.epoch, meta.protocol_version, meta.public_key, meta.moves)
+    assert (found.role, found.mesh_port, found.epoch, found.protocol_version, found.public_key, found.moves) == core
     assert found.facts.items() <= meta.facts.items()
     assert found.encode() == data
 
 
 def test_oversized_meta_drops_lowest_priority_host_facts_first():
     wide = {**FACTS, "zone": "z" * 300, "boot": "b" * 300, "gpus": "g" * 100}
-    found = decode_meta(NodeMeta("agent", 1, 1, (1, 1), KEY, wide).encode())
+    found = decode_meta(NodeMeta("agent", 1, 1, 1, KEY, wide).encode())
     assert isinstance(found, NodeMeta)
     assert dict(found.facts) == {name: wide[name] for name in ("host", "gpus", "cpus", "memory_bytes")}
 
@@ -110,8 +110,7 @@ def test_meta_of_non_kvmesh_member_decodes_to_tags_and_role(data: bytes, tags: d
         ({"role": "king"}, "role 'king' is not one of agent, controller, router"),
         ({"role": None}, "role '' is not one of"),
         ({"kvmesh": "1"}, "kvmesh '' is not a number"),
-        ({"kvmesh": "0-1"}, "kvmesh '0' is not a number from 1 to 255"),
-        ({"kvmesh": "2-1"}, "version range 2-1 is empty"),
+        ({"kvmesh": "0-0"}, "kvmesh '0' is not a number from 1 to 255"),
         ({"kvmesh": "1-256"}, "kvmesh '256'"),
         ({"kvmesh": "1-2-3"}, "kvmesh '2-3'"),
         ({"mesh_port": "0"}, "mesh_port '0' is not a number from 1 to 65535"),

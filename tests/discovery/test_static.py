@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvmesh.discovery import Head, Identity, MemberState, node_id
+from kvmesh.discovery import Identity, MemberState
 from kvmesh.discovery.events import (
     CallAnswered,
     CallFailed,
@@ -13,6 +13,7 @@ from kvmesh.discovery.events import (
     Stopping,
     TimerFired,
 )
+from kvmesh.discovery.head import Head, node_id
 from kvmesh.discovery.limits import FAILED_FORGOTTEN_S, PEERS_TOLD_MAX, PING_INTERVAL_S, PING_TIMEOUT_S
 from kvmesh.discovery.membership import Conflict, HeadReceived, MemberChanged, MemberFailed, MemberJoined, MemberLeft
 from kvmesh.discovery.messages import Leave, LeaveAck, MeshPing, MeshPong, Stale

@@ -18,7 +18,9 @@ from kvmesh.node.controller import open_controller
 from kvmesh.node.prefault import prefault
 from kvmesh.node.process import MeshProcess, OpenTransport
 from kvmesh.settings import AgentSettings, ControllerSettings
-from kvmesh.transport import CallHandler, ChunkSource, MemoryNetwork, Transport
+from kvmesh.transport import ChunkSource, Transport
+from kvmesh.transport.interface import CallHandler
+from kvmesh.transport.memory import MemoryNetwork
 from tests.support.virtual_time import VirtualClock
 from tests.support.waiting import wait_until_async
 

@@ -33,8 +33,10 @@ from kvmesh.queries.misses import Miss
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, GetRecord, NodeUsage, Usage
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.settings import ControllerSettings
-from kvmesh.transport import CallHandler, ChunkSource, MemoryNetwork, Transport, open_zmq
+from kvmesh.transport import ChunkSource, Transport, open_zmq
 from kvmesh.transport.codec import encode
+from kvmesh.transport.interface import CallHandler
+from kvmesh.transport.memory import MemoryNetwork
 from tests.support.waiting import wait_until_async
 
 MODELS: Final = ("meta-llama/Llama-3.3-70B-Instruct", "Qwen/Qwen3-32B", "mistralai/Ministral-8B-Instruct-2410")

@@ -36,9 +36,9 @@ from kvmesh.node.process import CALL_PREFIX, READ_ONLY_QUERIES
 from kvmesh.protocol import messages, queries
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.frames import framed
-from kvmesh.transport import CallHandler
 from kvmesh.transport.codec import encode
 from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.interface import CallHandler
 from tests.support.agents import LocalAgents
 from tests.transport.ends import LONG_S
 

@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
-from kvmesh.discovery import Conflict, Head, Identity, Member, MemberState, node_id
+from kvmesh.discovery import Identity, Member, MemberState
 from kvmesh.discovery.gossip.keys import KeysResult, NodeKeys
+from kvmesh.discovery.head import Head, node_id
+from kvmesh.discovery.membership import Conflict
 from kvmesh.protocol import queries
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.transport.errors import CallerError, ProtocolError

@@ -11,7 +11,9 @@ import aiohttp
 
 from kvmesh.router.process import open_router
 from kvmesh.settings import RouterSettings
-from kvmesh.transport import CallHandler, ChunkSource, MemoryNetwork, Transport
+from kvmesh.transport import ChunkSource, Transport
+from kvmesh.transport.interface import CallHandler
+from kvmesh.transport.memory import MemoryNetwork
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until_async
 

@@ -15,7 +15,6 @@ from aiohttp.test_utils import TestServer
 
 from kvmesh.discovery import Run
 from kvmesh.keys.descriptions import namespace_to_json
-from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Chain, Handover
 from kvmesh.router.connections import open_session
 from kvmesh.router.engine_state import FAILURES_MAX
@@ -165,15 +164,12 @@ def test_the_log_and_the_response_say_why_a_prefiller_is_not_used(why, caplog):
     run(work, space=replace(SPACE, revision="other") if "weights" in why else SPACE)
 
 
-@pytest.mark.parametrize(
-    ("tokens", "accepted_s", "wait_s"), [(20_000, 1200, 300), (20_000, 0, None), (600, 1200, None)], ids=str
-)
-def test_long_prompt_queues_for_a_busy_prefiller_only_if_the_decoder_allows_the_wait(tokens, accepted_s, wait_s):
+@pytest.mark.parametrize(("tokens", "wait_s"), [(20_000, 300), (600, None)], ids=str)
+def test_only_a_long_prompt_queues_for_a_busy_prefiller(tokens, wait_s):
     async def work(r):
         prefiller, decoder = map(r.pool.load_of, r.pool.all())
         prefiller.prefill_tokens_per_s = decoder.prefill_tokens_per_s = 100.0
         prefiller.queue_tokens = 10_000
-        decoder.report = EngineReport(handover_wait_s_max=accepted_s)
         await r.ask(tokens)
 
         assert r.got(r.d)[0].get(PARAMS, {}).get(FIELD, {}).get("wait_s") == wait_s
@@ -183,7 +179,7 @@ def test_long_prompt_queues_for_a_busy_prefiller_only_if_the_decoder_allows_the_
 
 @pytest.mark.parametrize("is_late", [False, True])
 def test_prefiller_unfinished_when_decode_ends_counts_as_failed_only_if_overdue(monkeypatch, is_late):
-    monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_SAFE", 0.0 if is_late else 60.0)
+    monkeypatch.setattr("kvmesh.router.prefill_choice.USUAL_WAIT_S_MAX", 0.0 if is_late else 60.0)
 
     async def work(r):
         r.p.hangs = True
@@ -255,7 +251,7 @@ def test_decoder_gets_one_request_if_the_handover_succeeds():
 
 
 def test_client_disconnect_cancels_prefill_and_decode_without_counting_a_failure(monkeypatch):
-    monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_SAFE", 0.0)
+    monkeypatch.setattr("kvmesh.router.prefill_choice.USUAL_WAIT_S_MAX", 0.0)
 
     async def work(r):
         r.p.hangs = r.d.hangs = True
