@@ -28,6 +28,7 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.node.controller import open_controller
 from kvmesh.node.process import MeshProcess
 from kvmesh.protocol import queries
+from kvmesh.protocol.queries.member_meta import TAGS_FOR_0_7
 from kvmesh.protocol.reasons import Reason
 from kvmesh.queries.misses import Miss
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, GetRecord, NodeUsage, Usage
@@ -76,7 +77,8 @@ class StubAgent:
 
         message = decode_request(request[1:])
         if isinstance(message, MeshPing):
-            return encode(MeshPong(Identity(self.name, "agent", 1, self.address), self.journal.head.to_bytes(), []))
+            identity = Identity(self.name, "agent", 1, self.address, meta=TAGS_FOR_0_7)
+            return encode(MeshPong(identity, self.journal.head.to_bytes(), []))
         if isinstance(message, Leave):
             return encode(LeaveAck())
 

@@ -20,6 +20,7 @@ from tests.mesh.cli.agent_flag import at
 from tests.mesh.cli.fakes import SPACE, FakeClusterClient
 from tests.support.chunks import put
 from tests.support.ports import free_port
+from tests.support.responses import map_response
 from tests.support.waiting import wait_until
 
 CHAT = Namespace(**SPACE, tenant="chat", shard=(0, 2))
@@ -69,7 +70,7 @@ def test_map_of_64_nodes_and_10000_salts_fits_one_screen(cli, monkeypatch):
         for replica in random.sample(replicas, 2):
             replica.admit([key], space_id, 1 << 30, 2)
             replica.holdings.tally.link(space_id, bytes.fromhex(bases[salt % 20].id) + bytes(8))
-    document = asyncio.run(cache_map.by_model(cluster, {})) | {"complete": True, "entries": 20_000, "nodes": []}
+    document = map_response(entries=20_000, **asyncio.run(cache_map.by_model(cluster, {})))
     assert [model["tokens"] for model in document["models"]] == [8000] * 10
     monkeypatch.setattr(options, "open_cluster_client", FakeClusterClient({"map": document}).open)
     lines = cli("map", env={"COLUMNS": "80"}).out.splitlines()
