@@ -100,6 +100,10 @@ def test_seed_that_refuses_even_pings_fails_the_purge(tmp_path):
             [problem] = filter(None, (node["problem"] for node in mesh.purge(all=True)["nodes"]))
             assert "mesh protocol" in problem
 
+            alone = new.agent("alone", join=[seed.address])
+            wait_until(lambda: "cannot join" in alone.log, 30, "the seed refuses")
+            assert "mesh protocol" in " ".join(new.command("nodes", "--agent", str(alone.socket)).stderr.split())
+
             seed.stop()
             wait_until(lambda: mesh.purge(all=True)["complete"], 30, "a purge succeeds")
 
