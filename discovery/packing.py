@@ -60,7 +60,7 @@ class Entry(NamedTuple):
     description: bytes = b""
 
 
-class PackedEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class PackedEntries(msgspec.Struct, frozen=True, array_like=True):
     """A batch of journal entries in the columnar wire format that the module docstring describes."""
 
     headers: Annotated[bytes, msgspec.Meta(max_length=_HEADER.size * _ENTRIES_MAX)]

@@ -18,8 +18,8 @@ _VERSION: Final = bytes([MESH_PROTOCOL_VERSION])
 _encoder: Final = msgspec.msgpack.Encoder()
 
 
-class WireMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The base class of messages. Fields are sent by position, without names, and unknown fields are rejected."""
+class WireMessage(msgspec.Struct, frozen=True, array_like=True):
+    """The base class of messages. Fields are sent by position, without names, and unknown trailing ones are skipped."""
 
 
 def encode(message: WireMessage) -> bytes:

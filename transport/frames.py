@@ -30,8 +30,9 @@ static membership uses them across versions.
 A message consumes `cost(items)` bytes of flow-control credit, which both ends compute in the same way.
 
 Everything is checked here before it is used: lengths before anything is parsed, types and ranges by msgspec's strict
-decoder, which refuses extension types. Only a read's state can tell whether an index is wanted and a piece is the next
-one; that is not checked here. All functions are pure and thread-safe.
+decoder, which refuses extension types, and skips a later release's trailing fields. Only a read's state can tell
+whether an index is wanted and a piece is the next one; that is not checked here. All functions are pure and
+thread-safe.
 """
 
 from __future__ import annotations
@@ -109,18 +110,18 @@ class ForeignVersionError(FrameError):
         self.request_id = request_id
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Message(msgspec.Struct, frozen=True, array_like=True):
     """The fields of every message, after its tag."""
 
     version: Count
     id: Count
 
 
-class Call(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=1):
+class Call(Message, frozen=True, array_like=True, tag=1):
     """An RPC request: asks the receiver to run its call handler on the payload."""
 
 
-class ReadRequest(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=2):
+class ReadRequest(Message, frozen=True, array_like=True, tag=2):
     """Asks the holder to send the chunks, or parts of chunks, that the payload lists."""
 
     window_bytes: Window
@@ -130,31 +131,31 @@ class ReadRequest(Message, frozen=True, array_like=True, forbid_unknown_fields=T
     """The number of entries in the payload's table of slices."""
 
 
-class CreditGrant(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=3):
+class CreditGrant(Message, frozen=True, array_like=True, tag=3):
     """Grants the holder more flow-control credit for a read."""
 
     credit_bytes: Credit
 
 
-class Cancel(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=4):
+class Cancel(Message, frozen=True, array_like=True, tag=4):
     """The sender has abandoned this call or read."""
 
 
-class Answer(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=5):
+class Answer(Message, frozen=True, array_like=True, tag=5):
     """The response to a call. The payload is what the handler returned."""
 
 
-class Refusal(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=6):
+class Refusal(Message, frozen=True, array_like=True, tag=6):
     """A call failed, or a read has ended before its last chunk."""
 
     text: Annotated[str, msgspec.Meta(max_length=REFUSAL_CHARS_MAX)]
 
 
-class CorruptChunkReport(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=9):
+class CorruptChunkReport(Message, frozen=True, array_like=True, tag=9):
     """The payload is the key of a chunk that came from the holder with a wrong checksum."""
 
 
-class Item(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class Item(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A piece of the chunk or slice requested at `index`. If `state` is not `HELD`, it says why no bytes follow."""
 
     index: Index
@@ -166,7 +167,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     bytes: Size
 
 
-class Bulk(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=7):
+class Bulk(Message, frozen=True, array_like=True, tag=7):
     """The header of a data message. `items` describes the pieces of chunks in the payload."""
 
     items: Annotated[list[Item], msgspec.Meta(min_length=1, max_length=ITEMS_PER_MESSAGE_MAX)]

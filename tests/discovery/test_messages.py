@@ -109,7 +109,6 @@ IDENTITY_FIELDS = ["a", "agent", 5, "h:1", 1, {}]
         bytes([MESH_PROTOCOL_VERSION]),
         raw(99),
         raw(3, "a"),  # a field too few
-        raw(3, "a", 5, 5),  # a field too many
         raw(3, "a", -1),
         raw(3, "a", 2.0),
         raw(3, "a", True),

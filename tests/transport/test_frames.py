@@ -176,7 +176,6 @@ MALFORMED: dict[str, list[bytes]] = {
     "a map": [pack({"tag": 1})],
     "an unknown tag": [pack([99, V, 1]), b""],
     "too few fields": [pack([3, V, 1])],
-    "too many fields": [pack([1, V, 1, 1]), b""],
     "a negative id": [pack([4, V, -1])],
     "a float for an id": [pack([4, V, 1.0])],
     "an extension for an id": [pack([4, V, msgspec.msgpack.Ext(5, b"x")])],

@@ -55,7 +55,6 @@ HOSTILE = {
     "more after it": changed() + b"\0",
     "another type": msgspec.msgpack.encode({"version": 1}),
     "too few fields": msgspec.msgpack.encode([1, "1.5.1"]),
-    "too many fields": msgspec.msgpack.encode([*msgspec.structs.astuple(GOOD), 1]),
     "no name": changed(agent=""),
     "a name that is none": changed(agent="../../x"),
     "a long name": changed(agent="a" * 65),

@@ -56,7 +56,7 @@ def test_malformed_messages_are_counted_and_node_survives() -> None:
         bad: list[list[bytes | Message]] = [
             [b""],
             [b"\xc1", b""],
-            [msgspec.msgpack.encode([1, V, 1, msgspec.msgpack.Ext(1, b"cos\nsystem")]), b""],
+            [msgspec.msgpack.encode([1, V, msgspec.msgpack.Ext(1, b"cos\nsystem")]), b""],
             [b"\x91" * 2000],
             [Call(V, 1)],
             [ReadRequest(V, 1, READ_WINDOW_BYTES, 1.0, 0), b"short"],

@@ -22,7 +22,7 @@ NIXL_NAME_CHARS_MAX: Final = 64
 OFFER_VERSION: Final = 1
 
 
-class NixlOffer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class NixlOffer(msgspec.Struct, frozen=True, array_like=True):
     """The data that a peer needs to read this node's arena."""
 
     version: int
@@ -44,7 +44,7 @@ def parse_offer(data: bytes) -> NixlOffer:
         raise ProtocolError(f"a NIXL offer of {len(data)} bytes; the limit is {NIXL_OFFER_BYTES_MAX}")
     try:
         offer = _offers.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolError(f"malformed NIXL offer: {error}") from None
 
     if not offer.metadata.startswith(_metadata_prefix(offer.agent)):

@@ -54,7 +54,7 @@ _CREDENTIALS: Final = struct.Struct("3i")
 _SOCKET: Final = socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
 
 
-class _Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _Message(msgspec.Struct, frozen=True, array_like=True):
     version: int
 
 
