@@ -78,14 +78,12 @@ def test_lora_adapter_has_separate_chunks(small: Server, prompts: Callable[[int]
     assert (again.tokens, tuned_again.tokens) == (plain.tokens, tuned.tokens)
 
 
-def test_external_cache_reset_hides_earlier_chunks(small: Server, prompts: Callable[[int], list[int]]) -> None:
+def test_external_cache_reset_keeps_the_chunks_of_unchanged_weights(small: Server, prompts) -> None:
     prompt = prompts(300)
     small.ask(prompt, max_tokens=1)
     forget(small)
     assert small.ask(prompt, max_tokens=1).cached == 256
     forget(small, "?reset_external=true")
-    assert small.ask(prompt, max_tokens=1).cached == 0
-    forget(small)
     assert small.ask(prompt, max_tokens=1).cached == 256
 
 
