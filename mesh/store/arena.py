@@ -107,6 +107,10 @@ class Arena:
         """Copy bytes from one offset to another."""
         self._map.move(target, source, size_bytes)
 
+    def zero(self, offset: int, size_bytes: int) -> None:
+        """Overwrite bytes with zeros. Releases the GIL, unless they are few."""
+        np.frombuffer(self.view(offset, size_bytes), np.uint8).fill(0)
+
     def map_pages(self, offset: int, size_bytes: int) -> None:
         """Prefault the pages of an extent before they are written.
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
 
@@ -24,6 +24,16 @@ class Extent(NamedTuple):
     size_bytes: int
 
 
+class ExtentWatcher(Protocol):
+    """Is told of each extent that an allocator hands out or takes back."""
+
+    def allocated(self, offset: int, size_bytes: int) -> None:
+        """Called before the extent is handed out. Not called for `ExtentAllocator.claim` or `restore`."""
+
+    def vacated(self, offset: int, size_bytes: int) -> None:
+        """Called when the extent is freed."""
+
+
 def page_aligned(size_bytes: int) -> int:
     """`size_bytes` rounded up to whole pages, which is the size of the extent that stores that many bytes."""
     return -(-size_bytes // EXTENT_ALIGNMENT_BYTES) * EXTENT_ALIGNMENT_BYTES
@@ -32,9 +42,10 @@ def page_aligned(size_bytes: int) -> int:
 class ExtentAllocator:
     """The free-space map of `capacity_bytes` bytes. Offsets and sizes are multiples of a page."""
 
-    def __init__(self, capacity_bytes: int) -> None:
+    def __init__(self, capacity_bytes: int, watcher: ExtentWatcher | None = None) -> None:
         self.capacity_bytes = capacity_bytes // EXTENT_ALIGNMENT_BYTES * EXTENT_ALIGNMENT_BYTES
         self.free_bytes = 0
+        self._watcher = watcher
         self._size_at: dict[int, int] = {}
         """The size of each hole, by its offset."""
         self._offset_before: dict[int, int] = {}
@@ -57,6 +68,9 @@ class ExtentAllocator:
         hole_bytes = self.claim(offset)
         if hole_bytes > needed_bytes:
             self._add_hole(offset + needed_bytes, hole_bytes - needed_bytes)
+
+        if self._watcher is not None:
+            self._watcher.allocated(offset, size_bytes)
         return offset
 
     def restore(self, extents: Iterable[tuple[int, int]]) -> None:
@@ -79,6 +93,9 @@ class ExtentAllocator:
         end = offset + page_aligned(size_bytes)
         assert offset not in self._size_at
         assert end not in self._offset_before
+
+        if self._watcher is not None:
+            self._watcher.vacated(offset, size_bytes)
 
         if offset in self._offset_before:
             offset = self._offset_before[offset]

@@ -29,6 +29,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
+from kvmesh.store.arena_eraser import ArenaEraser
 from kvmesh.store.chunk import Chunk, OwnerState, Reservation, ReserveRefusal, StoreStats
 from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import ExtentAllocator, page_aligned
@@ -68,6 +69,7 @@ class Store:
         retention: RetentionTable | None = None,
         order: Eviction | None = None,
         copy: Callable[[int, int, int], None] | None = None,
+        eraser: ArenaEraser | None = None,
         before_eviction: Callable[[Chunk, bytes], None] = lambda _victim, _key: None,
     ) -> None:
         """Create an empty store.
@@ -76,6 +78,7 @@ class Store:
         `retention`: the node's table, if this store is only part of a tier, like the index of one disk. By default the
             store creates a new table, and registers itself as its tier.
         `copy(source, target, size)`: moves bytes between offsets. Without it, chunks never change their offset.
+        `eraser`: overwrites freed extents, for `erase_free`.
         """
         self.retention = retention or RetentionTable()
         if retention is None:
@@ -84,7 +87,7 @@ class Store:
         self.order = order or Eviction()
         self.kept = KeptChunks(int(keep_share * capacity_bytes), self.order.update_protection)
         self.pins = PinnedChunks()
-        self.extents = ExtentAllocator(capacity_bytes)
+        self.extents = ExtentAllocator(capacity_bytes, eraser)
         self._room = RoomMaker(self.extents, self.order, self.kept, self._evict, self._move if copy else None)
         self.by_offset = self._room.by_offset
         """The held chunks, by offset."""
@@ -97,6 +100,7 @@ class Store:
         """Called with a victim, while it still has its retention, and with the key of the chunk that needs its room."""
 
         self._copy = copy
+        self._eraser = eraser
         self._chunks = self.order.chunks
         self._places = PrefixPlaces(self._chunks)
         self._slices: dict[bytes, set[bytes]] = {}  # the keys of held slices, by the key of their whole chunk
@@ -239,6 +243,9 @@ class Store:
         if reservation.is_void or key in self._chunks:
             self.extents.free(chunk.offset, chunk.size_bytes)
             return None
+
+        if self._eraser is not None:
+            self._eraser.filled(chunk.offset, chunk.size_bytes)
 
         chunk.checksum = checksum
         chunk.made_s = made_s
@@ -445,6 +452,19 @@ class Store:
         self._remove(chunk)
         return True
 
+    def erase_free(self) -> None:
+        """Begin to zero all bytes that belong to no chunk. The extent of a deleted chunk that is still leased follows
+        at its last release, and that of a reservation if it is not committed."""
+        if self._eraser is not None:
+            doomed = [chunk for chunk in self._leased if chunk.doomed]
+            reserved = [reservation.chunk for reservation in self._reserved.values()]
+            self._eraser.erase(chunk.offset for chunk in (*doomed, *reserved))
+
+    @property
+    def is_erasing(self) -> bool:
+        """Whether `erase_free` is still zeroing extents that were free. It waits for no lease or reservation."""
+        return self._eraser is not None and self._eraser.is_erasing
+
     def stats(self) -> StoreStats:
         """A copy of the counters."""
         return StoreStats(
@@ -555,6 +575,9 @@ class Store:
     def _move(self, chunk: Chunk, offset: int) -> None:
         assert self._copy is not None
         self._copy(chunk.offset, offset, chunk.size_bytes)
+        if self._eraser is not None:
+            self._eraser.filled(offset, chunk.size_bytes)
+
         self._room.by_offset[offset] = self._room.by_offset.pop(chunk.offset)
         chunk.offset = offset
 
@@ -579,6 +602,9 @@ class Store:
         if not chunk.corrupt:
             self.extents.free(chunk.offset, chunk.size_bytes)
             return
+
+        if self._eraser is not None:
+            self._eraser.vacated(chunk.offset, chunk.size_bytes)
 
         self._quarantined.append(chunk)
         while self._quarantined_bytes() * QUARANTINE_SHARE > self.capacity_bytes:
