@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvmesh.disk.holder import DiskUser, read_users
+from kvmesh.disk.mounts import mount_of
 from kvmesh.disk.volume import FOLDER, DiskInUseError, Volume, why_unusable
 from kvmesh.settings import SLOT
 from kvmesh.transport.errors import SettingsError
@@ -37,6 +38,12 @@ def open_slot(root: Path, size_bytes: int, agent: DiskUser, may_be_dead: Callabl
     `may_be_dead`: whether the agent of a name may have lost its host. A server keeps such a host's locks for a while,
     and its slot is worth waiting for.
     """
+    if mount_of(root).kind == "nfs":  # Linux lists NFS 4 as "nfs4"
+        raise SettingsError(
+            f"--disk {root / SLOT}: NFS 3 never frees the lock of a lost host, so its slot would stay locked; mount "
+            "the share with vers=4.1 or later, or name a folder for each host"
+        )
+
     try:
         paths = sorted(_slot_paths(root), key=_last_used_ns, reverse=True)
         for path in paths:

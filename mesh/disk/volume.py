@@ -27,6 +27,7 @@ from kvmesh.disk import record
 from kvmesh.disk.holder import NO_AGENT, Claim, DiskUser
 from kvmesh.disk.mounts import mount_of
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES as PAGE
+from kvmesh.store.extents import page_aligned
 from kvmesh.transport import syscalls
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import GIB, KIB, MIB
@@ -143,7 +144,8 @@ class Volume:
     def erase(self, offset: int, size_bytes: int) -> int:
         """Zero up to `ERASED_AT_ONCE_BYTES` at the start of a range, skipping file holes and data that is zero already.
 
-        Returns how many bytes from `offset` on are known to be zero; call it again for the rest. Raises `OSError`.
+        Returns how many bytes from `offset` on are known to be zero or beyond the file's end; call it again for the
+        rest. Raises `OSError`.
         """
         try:
             hole_bytes = (os.lseek(self._data, offset, os.SEEK_DATA) - offset) // PAGE * PAGE
@@ -153,7 +155,11 @@ class Volume:
             if error.errno == errno.ENXIO:  # nothing was ever written from here on
                 return size_bytes
 
-        size_bytes = min(size_bytes, ERASED_AT_ONCE_BYTES)
+        written_bytes = os.fstat(self._data).st_size - offset
+        if written_bytes <= 0:
+            return size_bytes
+
+        size_bytes = min(size_bytes, written_bytes, ERASED_AT_ONCE_BYTES)
         found = aligned_buffer(size_bytes)
         is_zero = False
         try:
@@ -162,7 +168,7 @@ class Volume:
         finally:
             if not is_zero:  # also after a failed read: a bad sector stays unreadable until it is written
                 self.write(offset, aligned_buffer(size_bytes))
-        return size_bytes
+        return page_aligned(size_bytes)
 
     def table_length(self) -> int:
         """The number of record slots in the file. Raises `OSError`."""
@@ -307,14 +313,11 @@ class Volume:
     def _take_room(self, old_bytes: int) -> None:
         """Preallocate all space, so that a full file system is noticed at startup and not under load."""
         records_bytes = self.size_bytes // BYTES_PER_RECORD * record.RECORD_BYTES + PAGE
-        if old_bytes < self.size_bytes:
+        if max(old_bytes, os.fstat(self._data).st_blocks * 512) < self.size_bytes:
             try:
-                self._allocate()
-                system = os.fstatvfs(self._data)
-                taken_bytes = os.fstat(self._records).st_blocks * 512
-                needed_bytes = max(records_bytes - taken_bytes, 0) + SPARE_BYTES
-                if system.f_blocks and system.f_bavail * system.f_frsize < needed_bytes:
-                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                # A file that grows with its writes is short at every start, and must open on a full file system too.
+                if self._allocate(old_bytes) or not old_bytes:
+                    self._check_spare_room(records_bytes)
             except OSError:
                 os.ftruncate(self._data, old_bytes)  # free a partial allocation
                 raise
@@ -328,15 +331,47 @@ class Volume:
             self._try_direct()
             self.is_direct = True
 
-    def _allocate(self) -> None:
-        """Where a file system cannot reserve space, glibc would write to every block. The file stays sparse there."""
+    def _allocate(self, old_bytes: int) -> bool:
+        """Reserve the data file's space. Returns False if the file system cannot: glibc would write to every block.
+
+        The file gets its full size only where `erase` can skip the unwritten part. Elsewhere it grows with its writes.
+        """
+        if old_bytes < PAGE:
+            os.ftruncate(self._data, PAGE)  # for `_try_direct`
+
         try:
             syscalls.reserve_space(self._data, PAGE)
         except OSError as error:
             if error.errno == errno.EOPNOTSUPP:
-                os.ftruncate(self._data, self.size_bytes)
-                return
-        os.posix_fallocate(self._data, 0, self.size_bytes)
+                return False
+
+        if self._reports_holes():
+            os.posix_fallocate(self._data, 0, self.size_bytes)
+        else:
+            syscalls.reserve_space(self._data, self.size_bytes)
+        return True
+
+    def _reports_holes(self) -> bool:
+        """Whether ``SEEK_DATA`` skips space that is reserved but unwritten. Without support, all of a file is data."""
+        flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
+        try:
+            with contextlib.ExitStack() as stack:
+                file = os.open(".probe", flags, 0o600, dir_fd=self._folder)
+                stack.callback(os.unlink, ".probe", dir_fd=self._folder)
+                stack.callback(os.close, file)
+
+                os.posix_fallocate(file, 0, PAGE)
+                os.lseek(file, 0, os.SEEK_DATA)
+        except OSError as error:
+            return error.errno == errno.ENXIO
+        return False
+
+    def _check_spare_room(self, records_bytes: int) -> None:
+        system = os.fstatvfs(self._data)
+        taken_bytes = os.fstat(self._records).st_blocks * 512
+        needed_bytes = max(records_bytes - taken_bytes, 0) + SPARE_BYTES
+        if system.f_blocks and system.f_bavail * system.f_frsize < needed_bytes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def _file(self, name: str, flags: int = 0) -> int:
         flags |= os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC

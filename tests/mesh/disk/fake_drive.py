@@ -105,7 +105,10 @@ class FakeDrive:
         os.ftruncate(file, size_bytes)
 
     def posix_fallocate(self, file: int, offset: int, size_bytes: int) -> None:
-        self.ftruncate(file, offset + size_bytes)
+        if _name(file) == "data":
+            self.ftruncate(file, offset + size_bytes)
+        else:
+            os.posix_fallocate(file, offset, size_bytes)
 
     def posix_fadvise(self, file: int, *_: int) -> None:
         image = functools.reduce(Image.after, self._unsynced, self.synced)
