@@ -64,8 +64,11 @@ class PurgeFollower:
         self._versions: dict[str, int] = {}
         """By the id of each tombstone that this engine has heard of: its version at the agent."""
 
-    def poll(self, mesh: Mesh) -> None:
-        """Get the new tombstones. Raises `KVMeshError`."""
+    def poll(self, mesh: Mesh, *, has_cached: bool = False) -> None:
+        """Get the new tombstones. Raises `KVMeshError`.
+
+        `has_cached`: the engine has served requests. If it has never read the log, any purge there may be later.
+        """
         epoch = self._epoch
         version = self._version
         listed: list[tuple[int, Tombstone]] = []
@@ -78,7 +81,7 @@ class PurgeFollower:
                 break
 
         with self._lock:
-            self._take(listed, is_new_agent=epoch != self._epoch)
+            self._take(listed, is_new_agent=epoch != self._epoch, has_cached=has_cached)
             self._epoch = epoch
             self._version = version
 
@@ -99,13 +102,13 @@ class PurgeFollower:
         with self._lock:
             return PurgeProgress(self._epoch, self._before(self.unfenced), self._before(self.undropped))
 
-    def _take(self, listed: list[tuple[int, Tombstone]], *, is_new_agent: bool) -> None:
+    def _take(self, listed: list[tuple[int, Tombstone]], *, is_new_agent: bool, has_cached: bool) -> None:
         new = [tombstone for _, tombstone in listed if tombstone.id not in self._versions]
         if is_new_agent:
             self._versions = dict.fromkeys(self._versions, 0)
         self._versions.update((tombstone.id, version) for version, tombstone in listed)
 
-        if new and self._epoch:
+        if new and (self._epoch or has_cached):
             if len(new) > BEHIND_MAX:
                 new = [msgspec.structs.replace(EVERYTHING, id=new[0].id)]
             self.unfenced += tuple(new)
