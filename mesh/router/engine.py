@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Literal, Self
 
+from kvmesh.protocol.prompt_tags import SGLANG_0_HEADER
 from kvmesh.router.connections import IDLE_S
 from kvmesh.router.engine_state import EngineState, Verdict
 from kvmesh.router.response_reader import ResponseReader
@@ -60,6 +61,8 @@ class Engine:
     tag_header: str = ""
     """The HTTP header in which the engine accepts request tags (`tagging`); empty if it does not support them. The
     value is kept while the engine's agent is unresponsive, but not across a restart."""
+    hint_header: str = ""
+    """The same for retention hints that SGLang would drop."""
     reports_keys: bool = False
     """The router can learn chunk keys from this engine: it accepts request tags, and its agent responds."""
     is_backend: bool = False
@@ -70,6 +73,11 @@ class Engine:
     """The engine has not listed its models since it was discovered or was last down."""
     watchers: dict[Attempt, Callable[[Verdict], None]] = field(default_factory=dict)
     """One callback for each open request that the router can abort if the engine stops responding."""
+
+    @property
+    def drops_salt_in_messages(self) -> bool:
+        """Whether this is SGLang before 1.0, whose ``/v1/messages`` ignores ``cache_salt``."""
+        return SGLANG_0_HEADER in (self.tag_header, self.hint_header)
 
     @property
     def id(self) -> EngineId:

@@ -19,7 +19,7 @@ from kvmesh.router.engine import Attempt
 from kvmesh.router.headers import PREFILLER, RANK, SIDECAR_TARGETS
 from kvmesh.router.refusal import in_api_form
 from kvmesh.router.statistics import Record
-from kvmesh.router.tagging import tagged, with_rank
+from kvmesh.router.tagging import hinted, tagged, with_rank
 
 ENDPOINT: Final = "x-gateway-destination-endpoint"
 SUBSET_SPACE: Final = "envoy.lb.subset_hint"
@@ -159,7 +159,8 @@ def add_tag(exchange: Exchange, decision: Decision, answers: list[Any]) -> None:
     headers: dict[str, str] = {}
     tag_header = decision.engine.tag_header
     if decision.prefill is None or decision.prefill.engine.tag_header == tag_header:
-        headers, body = tagged(tag_header, decision.tag, path, exchange.headers, body)
+        with_tag = tagged(tag_header, decision.tag, path, exchange.headers, body)
+        headers, body = hinted(decision.engine.hint_header, decision.hint, path, exchange.headers, with_tag)
         if decision.engine.needs_rank:
             body = with_rank(path, body, decision.engine.rank)
 

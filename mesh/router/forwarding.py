@@ -13,14 +13,13 @@ from yarl import URL
 
 from kvmesh.prompts.body import PATHS
 from kvmesh.prompts.upload import upload_of
-from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.router.control import NODE_HEADER
 from kvmesh.router.decision import Decision
 from kvmesh.router.engine import Attempt, Engine, GivenUpError
 from kvmesh.router.headers import RANK, from_engine, to_engine
 from kvmesh.router.relay import relay
 from kvmesh.router.response_reader import PARSED_BYTES_MAX
-from kvmesh.router.tagging import tagged, with_rank
+from kvmesh.router.tagging import hinted, tagged, with_rank
 from kvmesh.router.usage import UsageCorrector
 from kvmesh.transport.tracebacks import drop_tracebacks
 
@@ -61,11 +60,12 @@ async def until_decided(begun: BegunResponse, attempt: Attempt, *, holds: bool) 
 
 
 async def send(
-    session: aiohttp.ClientSession, engine: Engine, tag: PromptTag | None, request: web.Request, body: bytes
+    session: aiohttp.ClientSession, engine: Engine, decision: Decision, request: web.Request, body: bytes
 ) -> tuple[aiohttp.ClientResponse, bytes]:
     """Send the request to `engine`. Returns the response and its first body bytes, as soon as those arrive."""
     headers = to_engine(request.headers)
-    tag_headers, body = tagged(engine.tag_header, tag, request.path, headers, body)
+    with_tag = tagged(engine.tag_header, decision.tag, request.path, headers, body)
+    tag_headers, body = hinted(engine.hint_header, decision.hint, request.path, headers, with_tag)
     headers.update(tag_headers)
     if engine.needs_rank:
         headers.setdefault(RANK, str(engine.rank))

@@ -181,6 +181,7 @@ class EnginePool:
         engine.needs_rank = has_ranks and (report is not None or load is None)
         if load is not None or not engine.is_up:
             engine.tag_header = report.tag_header if report and report.tag_header in TAG_HEADERS else ""
+            engine.hint_header = report.hint_header if report and report.hint_header in TAG_HEADERS else ""
         engine.reports_keys = bool(engine.tag_header) and load is not None
         engine.shares_nothing = report is not None and report.has_notice(REFUSAL)
         engine.is_backend = load is None and (engine.node, engine.url) in self._backends

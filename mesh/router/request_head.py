@@ -13,8 +13,9 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import fields as fields_of
 
-from kvmesh.prompts.body import CHAT, Body
+from kvmesh.prompts.body import CHAT, MESSAGES, Body
 from kvmesh.prompts.json_shape import Fields
+from kvmesh.protocol.routed_hints import DROPPING_PATHS, UNREADABLE_HINT
 from kvmesh.router.request_body import NOT_STANDARD, RequestBody
 from kvmesh.router.request_size import SEQUENCES_MAX, count_in
 from kvmesh.router.stored_responses import ID_CHARS_MAX
@@ -23,6 +24,11 @@ from kvmesh.routing.prompt import InferenceRequest
 HEAD_FIELD_BYTES_MAX: Final = 4096
 """Of a body that cannot be decoded whole, only so small fields are read."""
 _ABSENT: Final = msgspec.Raw()
+_RAW_FIELDS: Final = ("kv_transfer_params", "custom_params")
+
+
+class _CustomParams(msgspec.Struct):
+    kvmesh: msgspec.Raw = _ABSENT
 
 
 class Head(msgspec.Struct):
@@ -33,6 +39,7 @@ class Head(msgspec.Struct):
     """SGLang takes a list for a batch."""
     stream: Any = None
     kv_transfer_params: msgspec.Raw = _ABSENT
+    custom_params: msgspec.Raw = _ABSENT
     prompt_logprobs: Any = None
     prompt_logprob_token_ids: Any = None
     echo: Any = None
@@ -63,6 +70,18 @@ class Head(msgspec.Struct):
     def has_private_keys(self) -> bool:
         """Whether SGLang hashes further fields into its keys, in ways that only it knows."""
         return bool(self.extra_key or self.lora_path or (self.cache_salt and not isinstance(self.cache_salt, str)))
+
+    @property
+    def hint(self) -> bytes:
+        """The JSON of the retention hint for SGLang; empty if there is none."""
+        if not self.custom_params:
+            return b""
+
+        try:
+            hint = bytes(msgspec.json.decode(self.custom_params, type=_CustomParams).kvmesh)
+        except NOT_STANDARD:
+            return UNREADABLE_HINT if b'"kvmesh"' in bytes(self.custom_params) else b""
+        return b"" if hint == b"null" else hint
 
     @property
     def may_disaggregate(self) -> bool:
@@ -131,6 +150,8 @@ def with_head(request: InferenceRequest, head: Head, path: str) -> InferenceRequ
         has_transfer_params=len(head.kv_transfer_params) > 0,
         cached_tokens_max=head.cached_tokens_max(path),
         experts_start=count_in(head.routed_experts_prompt_start),
+        dropped_hint=head.hint if path in DROPPING_PATHS else b"",
+        has_salt_in_messages=path == MESSAGES and bool(head.cache_salt),
     )
     if isinstance(head.previous_response_id, str):
         return request._replace(response_id=head.previous_response_id[:ID_CHARS_MAX])
@@ -154,8 +175,8 @@ async def _decode_standard(body: RequestBody, text: bytes, *, has_prompt: bool) 
 
 
 def _head_in(fields: Fields) -> Head:
-    head = Head(kv_transfer_params=fields.get("kv_transfer_params", _ABSENT))
-    for name in (fields.keys() - {"kv_transfer_params"}).intersection(Head.__struct_fields__):
+    head = Head(**{name: fields[name] for name in _RAW_FIELDS if name in fields})
+    for name in (fields.keys() - _RAW_FIELDS).intersection(Head.__struct_fields__):
         if len(fields[name]) <= HEAD_FIELD_BYTES_MAX:
             with suppress(ValueError, RecursionError):
                 value = json.loads(bytes(fields[name]))

@@ -374,12 +374,12 @@ class Proxy:
     ) -> BegunResponse:
         """Send the request to its engine, or to a prefill and a decode engine if it is disaggregated. If the prefill
         fails, the returned response carries an updated `Decision`."""
-        to_decoder = partial(send, session, decision.engine, decision.tag, request)
+        to_decoder = partial(send, session, decision.engine, decision, request)
         if decision.prefill is None:
             return BegunResponse(*await to_decoder(body), decision)
 
         both = DisaggregatedRequest(scope, decision.prefill, model, self._signal_failure, self._warnings)
-        to_prefiller = partial(send, session, decision.prefill.engine, decision.tag, request)
+        to_prefiller = partial(send, session, decision.prefill.engine, decision, request)
         answer, data = await both.begin(request.path, body, to_prefiller, to_decoder)
         if both.has_failed:
             decision = decision._replace(reason="the prefill engine failed; prefilled here", prefill=None)

@@ -8,7 +8,10 @@
 | | ``/generate``, which ignores headers | the field ``routing_key`` |
 | | any other | the routing key's header |
 
-An engine that does not report a `tag_header` gets the request unchanged.
+An engine that does not report a `tag_header` gets no tag.
+
+In two APIs SGLang drops a retention hint, so that is appended too (`kvmesh.protocol.routed_hints`), if the engine
+reports a `hint_header`: to that header for ``/v1/messages``, and to the field ``extra_key`` for ``/v1/responses``.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from kvmesh.protocol.prompt_tags import (
     PromptTag,
     with_tag,
 )
+from kvmesh.protocol.routed_hints import with_hint
 
 TAG_HEADERS = (VLLM_HEADER, SGLANG_HEADER, SGLANG_0_HEADER)
 """The only headers that an engine's report can make the router change."""
@@ -54,6 +58,24 @@ def tagged(tag_header: str, tag: PromptTag | None, path: str, headers: Mapping[s
     if tag_header == VLLM_HEADER:
         return _for_vllm(tag, client_value, body)
     return _for_sglang(tag_header, tag, path, client_value, body)
+
+
+def hinted(
+    hint_header: str, hint: bytes, path: str, headers: Mapping[str, str], request: TaggedRequest
+) -> TaggedRequest:
+    """Add the JSON text `hint`, which may be empty, to a request that has its tag. `headers`: the client's."""
+    if not (hint_header and hint):
+        return request
+
+    if path != RESPONSES:
+        value = request.headers.get(hint_header, headers.get(hint_header))
+        return request._replace(headers=request.headers | {hint_header: with_hint(value, hint)})
+
+    fields = _fields(request.body)
+    if not fields:
+        return request
+    extra_key = with_hint(_text(fields, "extra_key"), hint)
+    return request._replace(body=msgspec.json.encode(fields | {"extra_key": extra_key}))
 
 
 def _for_vllm(tag: PromptTag | None, client_value: str, body: bytes) -> TaggedRequest:

@@ -73,6 +73,10 @@ class InferenceRequest(NamedTuple):
     """The body may name a model, but the router cannot read it."""
     has_unknown_key: bool = False
     """The request's engines want an API key, and have not accepted this client's."""
+    dropped_hint: bytes = b""
+    """The JSON of the request's retention hint, if SGLang drops that in its API."""
+    has_salt_in_messages: bool = False
+    """The request has a salt in ``/v1/messages``, where SGLang drops it before 1.0."""
 
     @property
     def is_blind(self) -> bool:
