@@ -10,6 +10,7 @@ from transformers import LlamaForCausalLM, Qwen3ForCausalLM
 
 from kvmesh.keys.prompts import prompt_chain
 from kvmesh.protocol.queries import LoadQuery
+from tests.sglang.purges import check_engine_follows_purge
 from tests.sglang.servers import SGLang, save_model, text, words
 from tests.support.ports import free_port
 from tests.support.proxied_agents import ProxiedAgents
@@ -109,6 +110,9 @@ def test_cache_loading_and_routing_work_in_each_deployment_mode(case, tmp_path, 
                     on_gpu = sum(details.get("device", 0) >= 384 for *_, details in turns)
                     print(f"{send.__name__}: {same} of 8 second turns keep their rank, and {on_gpu} hit its GPU cache")
                     assert min(same, on_gpu) >= 7
+
+            ranks = 2 if case in ("tp", "pp") else 1
+            check_engine_follows_purge(server, agent.mesh, ranks=ranks, saves_again=case != "buffer_only")
 
             if case != "rust":
                 server.call("/pause_generation", mode="in_place")

@@ -1,12 +1,18 @@
 """What an operator sees of real SGLang servers: their start and end, their warnings, and purges of their pages."""
 
-from importlib.metadata import version
+import json
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
 
 import kvmesh
-from tests.sglang.servers import SGLang, save_model
+from kvmesh.prompts.body import MESSAGES, RESPONSES
+from kvmesh.protocol.prompt_tags import SGLANG_HEADER
+from kvmesh.router.tagging import TaggedRequest, hinted
+from tests.sglang.purges import check_engine_follows_purge, has_followed, stored
+from tests.sglang.servers import SGLang, save_model, text, words
 from tests.support.cluster import Cluster
 from tests.support.purge_table import TENANT, check_purge, every_case
 from tests.support.waiting import wait_until
@@ -53,7 +59,47 @@ def test_start_is_no_problem(host):
 
 @every_case("sglang")
 def test_purge(host, path, selector):
-    check_purge("sglang", version("sglang"), host.server, host.mesh, path, selector, words=330, chunks=5)
+    check_purge("sglang", host.server, host.mesh, path, selector, words=330, chunks=5)
+
+
+@pytest.mark.parametrize("path", [RESPONSES, MESSAGES])
+def test_label_that_a_router_has_appended_reaches_the_pages(host, path):
+    """The body has no hint, so the plugin in the API server has no part in it."""
+    assert host.mesh.purge(all=True)["complete"]
+    prompt = words(330)
+    chat = {"messages": [{"role": "user", "content": prompt}], "max_tokens": 1}
+    body = {"model": "m"} | ({"input": prompt, "max_output_tokens": 8} if path == RESPONSES else chat)
+
+    for hint in (b'{"label": "one"}', b'{"label": "two"}'):
+        sent = hinted(SGLANG_HEADER, hint, path, {}, TaggedRequest({}, json.dumps(body).encode()))
+        headers = sent.headers | {"Content-Type": "application/json"}
+        with urllib.request.urlopen(urllib.request.Request(host.server.url + path, sent.body, headers)) as response:
+            response.read()
+    wait_until(lambda: host.mesh.purge(label="two", dry_run=True)["chunks"] == 5, 20, "both label the same pages")
+
+    assert (host.mesh.purge(label="one")["chunks"], stored(host.mesh)) == (5, 0)
+
+
+def test_engine_drops_purged_pages_by_itself(host):
+    check_engine_follows_purge(host.server, host.mesh)
+
+
+def test_response_that_runs_during_a_purge_saves_nothing_more(host):
+    assert host.mesh.purge(all=True)["complete"]
+    prompt = text(200)
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(host.server.ask, prompt, 600, cache_salt="leaves")
+        wait_until(lambda: stored(host.mesh), 60, "its prompt is saved")
+        host.server.call("/pause_generation", mode="in_place")
+        try:
+            assert not host.mesh.purge(salt="leaves")["complete"], "the engine is not idle"
+        finally:
+            host.server.call("/continue_generation")
+        assert len(running.result().tokens) == 600
+
+    wait_until(lambda: has_followed(host.mesh), 20, "the engine has dropped the pages")
+    assert stored(host.mesh) == 0
+    assert host.server.ask(prompt, cache_salt="leaves").cached == 0
 
 
 def test_pause_is_no_problem(host):
@@ -72,6 +118,10 @@ def test_weight_update_is_a_warning_with_the_backends_remedy(host):
     [problem] = wait_until(host.mesh.problems, 10, "it is reported")
     assert (problem["cause"], problem["alerts"]) == ("connector_warning", False)
     assert "revision" in problem["remedy"]
+
+
+def test_flush_after_a_purge_keeps_the_private_name_of_updated_weights(host):
+    check_engine_follows_purge(host.server, host.mesh)
 
 
 def test_sigterm_is_no_problem(host):

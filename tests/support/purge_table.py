@@ -13,12 +13,6 @@ MODEL = "m"
 SELECTORS = ("salt", "label", "tenant", "model", "all")
 OPENAI_AND_ANTHROPIC = ("/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages")
 APIS = {"vllm": OPENAI_AND_ANTHROPIC, "sglang": (*OPENAI_AND_ANTHROPIC, "/generate")}
-DROPPED = {
-    # The engine, the API, the selector: the first release that passes it on. docs/purge.md lists these.
-    ("sglang", "/v1/responses", "label"): None,
-    ("sglang", "/v1/messages", "label"): None,
-    ("sglang", "/v1/messages", "salt"): "1",
-}
 
 
 def every_case(engine):
@@ -36,7 +30,7 @@ def _body(engine, path, text, customer):
     return bodies.get(path, chat) | {"model": MODEL, "cache_salt": customer}
 
 
-def check_purge(engine, version, server, mesh, path, selector, *, words, chunks):
+def check_purge(engine, server, mesh, path, selector, *, words, chunks):
     """Two customers send a prompt of `words` words, which fill `chunks` chunks. Then the first one is purged."""
 
     def stored():
@@ -54,7 +48,5 @@ def check_purge(engine, version, server, mesh, path, selector, *, words, chunks)
     value = {"tenant": TENANT, "model": MODEL, "all": True}.get(selector, customers[0])
     result = mesh.purge(**{selector: value})
 
-    since = DROPPED.get((engine, path, selector), "0")
-    is_dropped = since is None or version < since
-    prompts_left = 0 if selector in ("tenant", "model", "all") else 1 + is_dropped
+    prompts_left = 0 if selector in ("tenant", "model", "all") else 1
     assert (result["complete"], stored()) == (True, prompts_left * chunks)

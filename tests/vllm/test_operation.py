@@ -60,7 +60,7 @@ def engine_of(fleet, name):
 
 @every_case("vllm")
 def test_purge(fleet, path, selector):
-    check_purge("vllm", "0.32", fleet.a, fleet.mesh, path, selector, words=135, chunks=1)
+    check_purge("vllm", fleet.a, fleet.mesh, path, selector, words=135, chunks=1)
 
 
 def test_engine_whose_connector_refuses_gets_requests_and_doctor_says_why(fleet):

@@ -15,6 +15,9 @@ Each process of SGLang makes one backend, and calls it from threads of its own.
     memory.py        copies pages between a host pool and the arena
     page_index.py    where pages are in a host pool, to save them again
     salts.py         the salts of pages, for purges
+    labels.py        the labels of pages, and which pages a purge covers
+    purges.py        follows the purge log on all ranks
+    flush.py         has an idle engine drop purged pages
     spaces.py        the namespaces, and when they change
     clears.py        counts how many times the storage was cleared on this node
     identity.py      what a page's bytes depend on
@@ -26,6 +29,7 @@ Each process of SGLang makes one backend, and calls it from threads of its own.
     weight_watch.py  decides whether the weights still have their name
     rank_weights.py  takes the checksums of one rank's weights
     ranks.py         tells the other ranks
+    hooks.py         hooks the scheduler
     steps.py         watches the scheduler's queue and requests
     reports.py       reports them to the agent, for routers and statistics
 

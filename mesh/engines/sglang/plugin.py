@@ -8,6 +8,7 @@ kvmesh's may be attached at run time.
 from __future__ import annotations
 
 import functools
+import json
 import logging
 import sys
 from collections.abc import Callable
@@ -16,19 +17,47 @@ from typing import Any, Final
 from kvmesh.engines.sglang.process import SCHEDULER_MODULE
 
 _TOKENIZE: Final = "sglang.srt.managers.tokenizer_manager.TokenizerManager._tokenize_one_request"
+_GENERATE: Final = "sglang.srt.managers.tokenizer_manager.TokenizerManager.generate_request"
 
 log = logging.getLogger("sglang.kvmesh")
 
 
 def register() -> None:
-    """Run around the start of this process's scheduler, if it has one, and before the tokenizer of SGLang 0.5."""
+    """Run around the start of this process's scheduler, if any, and before the API server passes a request on."""
     if module := sys.modules.get(SCHEDULER_MODULE):
         module.Scheduler.__init__ = functools.partialmethod(_start_scheduler, module.Scheduler.__init__)
 
-    if getattr(sys.modules.get("sglang"), "__version__", "").startswith("0."):
-        from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+    if hooks := sys.modules.get("sglang.srt.plugins.hook_registry"):  # SGLang's loader of plugins has imported it
+        hooks.HookRegistry.register(_GENERATE, _keep_dropped_fields, hooks.HookType.BEFORE)
+        if _is_before_1():
+            hooks.HookRegistry.register(_TOKENIZE, _ignore_media_names, hooks.HookType.BEFORE)
 
-        HookRegistry.register(_TOKENIZE, _ignore_media_names, HookType.BEFORE)
+
+def _is_before_1() -> bool:
+    return getattr(sys.modules.get("sglang"), "__version__", "").startswith("0.")
+
+
+def _keep_dropped_fields(manager: Any, obj: Any, request: Any = None, *_: Any, **__: Any) -> None:
+    """Pass on the hint of an HTTP `request` whose API drops it, also without kvmesh's router.
+
+    Raises `ValueError` for a salt that was dropped, to which SGLang responds with status 400.
+    """
+    body = getattr(request, "_json", None)  # FastAPI has parsed it
+    if not isinstance(body, dict) or not (body.get("custom_params") or body.get("cache_salt")):
+        return
+    if not _may_use_mesh(manager.server_args):
+        return
+
+    from kvmesh.protocol.routed_hints import DROPPED_SALT, DROPPING_PATHS, split_hint, with_hint
+
+    path = request.url.path
+    if _is_before_1() and path.endswith("/v1/messages") and body.get("cache_salt"):
+        raise ValueError(DROPPED_SALT)
+
+    params = body.get("custom_params")
+    if path.endswith(DROPPING_PATHS) and isinstance(params, dict) and params.get("kvmesh") is not None:
+        routing_key, _routers_copy = split_hint(obj.routing_key)
+        obj.routing_key = with_hint(routing_key, json.dumps(params["kvmesh"]).encode())
 
 
 def _ignore_media_names(manager: Any, request: Any) -> None:

@@ -9,6 +9,7 @@ does not use such a slot (``_page_get_zero_copy`` in ``sglang/srt/managers/cache
 
 Without an agent or a namespace, a save is still reported to SGLang as a success. Otherwise SGLang would log each
 failure, and not pass the pages that follow. They are saved when a request next uses them (`PoolStorage.save_again`).
+A page that a purge covers is never saved, and counts as a success too.
 """
 
 from __future__ import annotations
@@ -203,9 +204,9 @@ class PoolStorage:
                     found = {key: place for key, place in places.items() if place}
                     with suppress(PageOverwrittenError):
                         if found and weights == self._backend.weights() and space == self.space():
-                            self._mark(mesh, list(found), names[0])
                             found_names = [names[index] for index in batch if chain[index] in found]
-                            self._put(mesh, space, dict.fromkeys(found, self._index.writer(found)), found_names)
+                            pages = dict.fromkeys(found, self._index.writer(found))
+                            self._put(mesh, space, pages, found_names, names[0])
 
     def mark(self, names: Sequence[str]) -> None:
         """Mark all pages of a prompt with its salt: those that nodes have, and those that are about to be saved."""
@@ -249,6 +250,24 @@ class PoolStorage:
         mesh._mark_pages(keys, self._backend.salts.mark_of(first_page))  # noqa: SLF001 - no public API
 
     def _put(
+        self,
+        mesh: Mesh,
+        space: Namespace,
+        pages: Mapping[bytes, Fill | BatchWriter],
+        names: Sequence[str],
+        first_page: str,
+    ) -> PutResult | None:
+        """Mark, label and store the pages that no purge covers. Returns None if there are none."""
+        with self._backend.labels.saving(names) as indexes:
+            if not indexes:
+                return None
+
+            items = list(pages.items())
+            allowed = dict(items[index] for index in indexes)
+            self._mark(mesh, list(allowed), first_page)
+            return self._put_with_labels(mesh, space, allowed, [names[index] for index in indexes])
+
+    def _put_with_labels(
         self, mesh: Mesh, space: Namespace, pages: Mapping[bytes, Fill | BatchWriter], names: Sequence[str]
     ) -> PutResult:
         """Store pages with the labels of their requests. A put takes one label for all, so any others precede it."""
@@ -338,8 +357,9 @@ class PoolStorage:
 
             try:
                 with self._link.use() as mesh:
-                    self._mark(mesh, chain, (prefix or names)[0])
-                    result = self._put(mesh, space, writers(chain), names)
+                    result = self._put(mesh, space, writers(chain), names, (prefix or names)[0])
+                    if result is None:
+                        return [True] * len(names)
                     stored = mesh.lookup(space, chain).local if result.refused else len(chain)
             except AgentUnavailableError:
                 return [True] * len(names)

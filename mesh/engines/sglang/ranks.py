@@ -10,12 +10,14 @@ Thread-safe. With several ranks each method is a round trip to the first, and ra
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+import itertools
+from typing import Any, Final, Protocol
 
 import torch
 from torch._C._distributed_c10d import PrefixStore, Store
 
 _OBJECTIONS: Final = "objections"
+_backend_numbers = itertools.count()
 
 
 class Ranks(Protocol):
@@ -64,7 +66,21 @@ class SeveralRanks:
 
 def ranks_of_process() -> Ranks:
     """The ranks of this process's engine. Each replica of ``--dp-size`` is an engine of its own."""
+    store = _store_of_process()
+    return SingleRank() if store is None else SeveralRanks(store)
+
+
+def store_of_backend(config: Any) -> Store | None:
+    """A store that a new backend has in common with those of the other ranks that share its queue, if there are any.
+
+    All ranks create their backends in the same order, so a backend's number is the same on each.
+    """
+    store = _store_of_process()
+    if store is None:
+        return None
+    return PrefixStore(f"kvmesh backend {next(_backend_numbers)} of {config.dp_rank}", store.clone())
+
+
+def _store_of_process() -> Store | None:
     world = torch.distributed.group.WORLD
-    if world is None or world.size() == 1:
-        return SingleRank()
-    return SeveralRanks(world.get_group_store())
+    return None if world is None or world.size() == 1 else world.get_group_store()

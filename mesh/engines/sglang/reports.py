@@ -2,7 +2,7 @@
 
 Each rank marks a request's pages with its salt, and saves again those that SGLang found in its own cache and that the
 mesh lacks. The first rank also reports to the agent the engine's load, its models, where each prompt's KV cache came
-from, and retention hints.
+from, and retention hints. The same thread follows purges, and drops what is left to do for a purged request.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.resaves import MemoryCheck
 from kvmesh.engines.sglang.arguments import warn_of_host_pool
 from kvmesh.engines.sglang.identity import KV
-from kvmesh.engines.sglang.labels import PageLabels
+from kvmesh.engines.sglang.labels import PageLabels, RunningRequest
 from kvmesh.engines.sglang.pool_storage import PoolStorage
+from kvmesh.engines.sglang.purges import POLL_INTERVAL_S, FirstRankPurges, OtherRankPurges
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.keys.prompts import page_names, page_seed
@@ -67,6 +68,12 @@ class Prompt(NamedTuple):
     extra_key: str = ""
     salt: str = ""
     is_bigram: bool = False
+    request: RunningRequest | None = None
+
+    @property
+    def is_purged(self) -> bool:
+        """Whether a purge has covered the prompt's request."""
+        return self.request is not None and self.request.is_purged
 
     def names(self, page_tokens: int) -> list[str]:
         """The names of the prompt's whole pages, at most `CHAIN_CHUNKS_MAX`."""
@@ -133,6 +140,7 @@ class Reporter:
         link: AgentLink,
         pools: Callable[[], Mapping[str, PoolStorage]],
         labels: PageLabels,
+        purges: FirstRankPurges | OtherRankPurges,
         serving: Serving | None,
         notices: Notices,
         deadline_s: float | None = None,
@@ -140,6 +148,7 @@ class Reporter:
         self._link = link
         self._pools = pools
         self._labels = labels
+        self._purges = purges
         self._serving = serving
         self._notices = notices
         self._is_leaving = False
@@ -153,6 +162,9 @@ class Reporter:
         self._memory_check = MemoryCheck(log)
         self._is_closed = False
         self._thread = supervised_thread("kvmesh-reports", self._run)
+
+    def start(self) -> None:
+        """Start the thread."""
         self._thread.start()
 
     def send(self, report: Report) -> None:
@@ -176,20 +188,26 @@ class Reporter:
         while (report := self._next()) is not None and not self._is_closed:
             try:
                 self._labels.catch_up()
-                pools = self._pools()
-                space = pools[KV].space() if KV in pools else None
-                if space is not None:
-                    self._handle(report, pools, space)
-                elif isinstance(report, EngineLoad):
-                    self._tell_load_only()
+                if self._follow_purges() and not isinstance(report, EngineLoad):
+                    self._handle(self._load)
+                self._handle(report)
             except KVMeshError as error:
                 log.debug("a report to the agent failed: %s", error)
             except Exception:
                 log.exception("internal error in kvmesh: a report to the agent failed; the engine continues")
 
+    def _follow_purges(self) -> bool:
+        """Returns whether there is progress to report."""
+        before = self._purges.progress()
+        try:
+            self._purges.update()
+        except RuntimeError as error:
+            log.debug("the other ranks cannot be reached: %s", error)
+        return self._purges.progress() != before
+
     def _next(self) -> Report | None:
         try:
-            report = self._queue.get(timeout=TELL_INTERVAL_S)
+            report = self._queue.get(timeout=POLL_INTERVAL_S if self._purges.is_waiting else TELL_INTERVAL_S)
         except queue.Empty:
             return self._load
 
@@ -198,9 +216,13 @@ class Reporter:
             self.rate.observe(report.prefilled_tokens, report.prefilled_s)
         return report
 
-    def _handle(self, report: Report, pools: Mapping[str, PoolStorage], space: Namespace) -> None:
+    def _handle(self, report: Report) -> None:
+        pools = self._pools()
+        space = pools[KV].space() if KV in pools else None
         if isinstance(report, EngineLoad):
-            return self._tell_load(space, pools)
+            return self._tell_load_only() if space is None else self._tell_load(space, pools)
+        if space is None or report.prompt.is_purged:
+            return None
         if isinstance(report, TaggedRequest):
             return self._report_keys(report, pools, space)
 
@@ -287,6 +309,7 @@ class Reporter:
             is_paused=is_paused,
             is_starting=now < self.starts_until and not self._is_leaving,
             is_leaving=self._is_leaving,
+            purges=self._purges.progress(),
         )
 
     def _report_keys(self, request: TaggedRequest, pools: Mapping[str, PoolStorage], space: Namespace) -> None:

@@ -1,7 +1,7 @@
 """Watches the queue, the prefill time and the requests of SGLang's scheduler, which storage backends cannot see.
 
-Four of its methods are hooked (``sglang/srt/plugins``). The hooks run in the scheduler's thread. They read a few
-attributes, pass plain values to a `reports.Reporter`, and never raise.
+`hooks` calls a `StepWatcher` in the scheduler's thread. Its methods read a few attributes, pass plain values to a
+`reports.Reporter`, and never raise.
 """
 
 from __future__ import annotations
@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import pkgutil
-import sys
 import time
 import weakref
 from collections.abc import Sequence
@@ -21,13 +19,15 @@ import msgspec
 
 from kvmesh.engines.hints import Hint, hint_in, marks_warm_up
 from kvmesh.engines.notices import Notices
+from kvmesh.engines.sglang import flush
 from kvmesh.engines.sglang.labels import PageLabels, RunningRequest
-from kvmesh.engines.sglang.process import SCHEDULER_MODULE
 from kvmesh.engines.sglang.reports import EngineLoad, FinishedRequest, Prompt, Reporter, StartedRequest, TaggedRequest
 from kvmesh.engines.sglang.salts import PageSalts
 from kvmesh.keys.prompts import page_seed
+from kvmesh.keys.salt_marks import salt_mark
 from kvmesh.protocol.engine_report import START_S, EngineReport
 from kvmesh.protocol.prompt_tags import RESPONSE_ID_PREFIX, SGLANG_0_HEADER, split_tag
+from kvmesh.protocol.routed_hints import as_params, split_hint, with_hint
 
 log = logging.getLogger("sglang.kvmesh")
 
@@ -37,6 +37,8 @@ LISTEN_S: Final = 60.0
 """The API server listens within this time of the scheduler's first step, and before its first request."""
 NOTICED_S: Final = 8.0
 """By then the routers' health checks have found that it listens."""
+FLUSH_RETRY_S: Final = 0.5
+"""A request that arrives in the same step, or another rank that is not idle yet, makes a flush fail."""
 _HEALTH_CHECK: Final = "HEALTH_CHECK"
 """The id prefix of SGLang's own requests for ``/health``."""
 
@@ -49,28 +51,37 @@ class _OpenRequest:
     prompt: Prompt
     output_ids: Sequence[int]
     """SGLang's own sequence, to which it appends."""
+    running: RunningRequest
+    hint: Hint | None
     has_started: bool = False
-    running: RunningRequest | None = None
-    """Also for SGLang's health checks, which are not reported."""
-    hint: Hint | None = None
+    """Never for SGLang's health checks, which are not reported, nor on a decode server, which prefills nothing."""
+    prefilled_ids: Sequence[int] | None = None
+    """`output_ids` when its last prefill began."""
+    is_retracted: bool = False
 
 
 class StepWatcher:
-    """Turns the steps of one scheduler into reports."""
+    """Turns the steps of one scheduler into reports. `may_flush`: all ranks would agree on a flush."""
 
-    def __init__(self, reporter: Reporter, salts: PageSalts, labels: PageLabels, notices: Notices) -> None:
+    def __init__(
+        self, reporter: Reporter, salts: PageSalts, labels: PageLabels, notices: Notices, *, may_flush: bool
+    ) -> None:
         self.is_active = False
         """Whether the scheduler hooks are installed and have not failed."""
+        self.has_cache = True
+        """Whether requests can hit SGLang's own cache. By default, a decode server's cannot."""
         self._reporter = reporter
         self._tag_header = _routing_key_header()
         self._salts = salts
         self._labels = labels
         self._notices = notices
+        self._may_flush = may_flush
         self._known: weakref.WeakKeyDictionary[Any, _OpenRequest] = weakref.WeakKeyDictionary()
         self._open: list[_OpenRequest] = []
         self._prefilled = (0, 0)
         self._was_prefill = self._is_idle = self._has_seen_scheduler = False
         self._report_at = 0.0
+        self._flush_at = 0.0
         self._waiting_since: dict[str, float] = {}
 
     def activate(self) -> None:
@@ -78,18 +89,42 @@ class StepWatcher:
         self.is_active = True
         self._reporter.starts_until = time.monotonic() + START_S
 
+    def receive(self, scheduler: Any, inputs: Sequence[Any]) -> None:
+        """Called before the scheduler handles new inputs.
+
+        For ``/v1/responses`` a router appends the hint to ``extra_key``, which is restored before anything is named by
+        it. The hint moves to the routing key, with which it also reaches the later pipeline stages.
+        """
+        if not self.is_active:
+            return
+
+        try:
+            self._meet(scheduler)
+            for request in inputs:
+                extra_key, hint = split_hint(getattr(request, "extra_key", None))
+                if hint and not split_hint(request.routing_key)[1]:
+                    request.routing_key = with_hint(request.routing_key, hint)
+                if hint:
+                    request.extra_key = extra_key
+        except Exception as error:  # noqa: BLE001 - other releases may fail in any way
+            self.give_up(error)
+
     def queue(self, scheduler: Any, request: Any) -> None:
         """Called just before `request` enters the scheduler's queue.
 
         If a router has tagged the request, reports the tag, and restores the client's original routing key before the
         scheduling policy reads it.
         """
-        if not self.is_active or request in self._known:  # it enters again after a retraction
+        if not self.is_active:
             return
 
         self._reporter.starts_until = min(self._reporter.starts_until, time.monotonic() + NOTICED_S)
         try:
-            self._note_earlier_requests(scheduler)
+            self._meet(scheduler)
+            if (tracked := self._known.get(request)) is not None:
+                tracked.is_retracted = True
+                return
+
             prompt = self._track(scheduler, request).prompt
             request.routing_key, tag = split_tag(request.routing_key)
             if tag is None and request.rid.startswith(RESPONSE_ID_PREFIX):
@@ -105,14 +140,14 @@ class StepWatcher:
             return
 
         try:
-            self._note_earlier_requests(scheduler)
+            self._meet(scheduler)
             is_prefill = batch is not None and batch.forward_mode.is_extend_without_speculative()
             if is_prefill:
                 for request in batch.reqs:
                     tracked = self._known.get(request) or self._track(scheduler, request)
                     if not tracked.has_started and not request.rid.startswith(_HEALTH_CHECK):
                         self._start(request, tracked)
-                    self._follow_pages(scheduler, request, tracked)
+                    self._note_prefill(request, tracked)
 
             is_idle = batch is None
             changed = is_prefill or self._was_prefill or self._is_idle != is_idle
@@ -125,6 +160,27 @@ class StepWatcher:
                 self._report_finished(scheduler)
         except Exception as error:  # noqa: BLE001 - other releases may fail in any way
             self.give_up(error)
+
+    def flush_request(self, scheduler: Any) -> Any:
+        """A request for all ranks to flush their cache, if it has purged pages and the engine is idle; else None."""
+        if not (self.is_active and self._may_flush and self._labels.needs_flush) or time.monotonic() < self._flush_at:
+            return None
+
+        try:
+            self._meet(scheduler)
+            if not scheduler.is_fully_idle():
+                return None
+
+            self._flush_at = time.monotonic() + FLUSH_RETRY_S
+            return flush.own_request()
+        except Exception as error:  # noqa: BLE001 - other releases may fail in any way
+            self.give_up(error)
+            return None
+
+    def flushed(self) -> None:
+        """Called when SGLang has emptied its cache, for whatever reason."""
+        self._labels.note_flush()
+        self._report_at = self._flush_at = 0.0
 
     def leave(self) -> None:
         """Called when the scheduler has left its loop in order."""
@@ -140,23 +196,45 @@ class StepWatcher:
         self._reporter.send(EngineLoad())
         self._labels.note_unseen_requests()
         self._notices.warn(
-            f"kvmesh cannot follow this engine's scheduler ({error!r:.120}), so routers do not know its load, and its "
-            "pages get no labels, hints or salt marks",
+            f"kvmesh cannot follow this engine's scheduler ({error!r:.120}), so routers do not know its load, its "
+            "pages get no labels, hints or salt marks, and it follows no purges",
             "upgrade kvmesh, or use an older SGLang",
         )
 
-    def _note_earlier_requests(self, scheduler: Any) -> None:
-        """A backend that is attached to a running engine saves pages of requests that it has not seen."""
-        if not self._has_seen_scheduler and scheduler.total_prefill_uncached_tokens:
-            self._labels.note_unseen_requests()
+    def _meet(self, scheduler: Any) -> None:
+        """Look at the scheduler once. It may have run before the backend was attached."""
+        if self._has_seen_scheduler:
+            return
+
         self._has_seen_scheduler = True
+        self.has_cache = scheduler.tree_cache.supports_prefix_sharing()
+        if scheduler.total_prefill_uncached_tokens:
+            self._labels.note_unseen_requests()
+
+        # It may have bound these methods before they were hooked.
+        scheduler.flush_wrapper._flush_cache = scheduler.flush_cache  # noqa: SLF001
+        scheduler.flush_wrapper._send_output = scheduler.send_control_output  # noqa: SLF001
 
     def _track(self, scheduler: Any, request: Any) -> _OpenRequest:
-        tokens = request.origin_input_ids[:]
-        prompt = Prompt(tokens, request.extra_key or "", request.cache_salt or "", _is_bigram(scheduler))
+        """Follow a request's pages from now on: a decode server never runs it in a prefill batch."""
+        hint = _take_hint(request)
+        extra_key = request.extra_key or ""
+        salt = request.cache_salt or ""
+        running = RunningRequest(
+            label=hint.label if hint else "",
+            mark=salt_mark(salt),
+            prompt_ids=request.origin_input_ids[:],
+            output_ids=request.output_ids,
+            seed=page_seed(extra_key, salt),
+            page_tokens=scheduler.page_size,
+            is_bigram=_is_bigram(scheduler),
+        )
+        self._labels.add(running, gpu_pages=scheduler.max_total_num_tokens // scheduler.page_size)
+
+        prompt = Prompt(running.prompt_ids, extra_key, salt, running.is_bigram, running)
         self._note_salt(prompt, scheduler.page_size)
 
-        tracked = self._known[request] = _OpenRequest(weakref.ref(request), prompt, request.output_ids)
+        tracked = self._known[request] = _OpenRequest(weakref.ref(request), prompt, request.output_ids, running, hint)
         self._open.append(tracked)
         return tracked
 
@@ -171,32 +249,22 @@ class StepWatcher:
         loaded_tokens = request.cached_tokens_storage
 
         tracked.has_started = True
-        tracked.hint = hint_in(params, "custom_params", log)
-        label = tracked.hint.label if tracked.hint else ""
+        label = tracked.running.label
         started = StartedRequest(tracked.prompt, engine_tokens, loaded_tokens, marks_warm_up(params), label)
         self._reporter.send(started._replace(uncacheable_tokens=_uncacheable_tokens(request)))
 
-    def _follow_pages(self, scheduler: Any, request: Any, tracked: _OpenRequest) -> None:
-        """Let `PageLabels` name the request's pages. It begins again if a retraction has discarded the output."""
-        prompt = tracked.prompt
-        page_tokens = scheduler.page_size
-        cached_tokens = request.cached_tokens_device + request.cached_tokens_host
-        if tracked.running is not None:
-            if tracked.running.output_ids is request.output_ids:
-                return
-            tracked.running.is_finished = True
-            cached_tokens = len(prompt.tokens)
+    def _note_prefill(self, request: Any, tracked: _OpenRequest) -> None:
+        """Tell `PageLabels` which pages are computed. SGLang counts the cached tokens only in the first prefill."""
+        if tracked.prefilled_ids is None:
+            cached_tokens = request.cached_tokens_device + request.cached_tokens_host
+        elif tracked.is_retracted or tracked.prefilled_ids is not request.output_ids:
+            cached_tokens = len(tracked.prompt.tokens) + len(request.output_ids)
+        else:
+            return  # a later chunk
 
-        tracked.running = RunningRequest(
-            label=tracked.hint.label if tracked.hint else "",
-            prompt_ids=prompt.tokens,
-            output_ids=request.output_ids,
-            last_hash=page_seed(prompt.extra_key, prompt.salt),
-            page_tokens=page_tokens,
-            is_bigram=prompt.is_bigram,
-            cached_pages=cached_tokens // page_tokens,
-        )
-        self._labels.add(tracked.running, gpu_pages=scheduler.max_total_num_tokens // page_tokens)
+        tracked.prefilled_ids = request.output_ids
+        tracked.is_retracted = False
+        self._labels.note_prefill(tracked.running, request.output_ids, cached_tokens // tracked.running.page_tokens)
 
     def _report_load(self, scheduler: Any, batch: Any, running_tokens: int) -> None:
         total = (scheduler.total_prefill_uncached_tokens, scheduler.total_prefill_busy_us)
@@ -222,6 +290,7 @@ class StepWatcher:
             oldest_wait_s=now - min(self._waiting_since.values(), default=now),
             rank=_data_parallel_rank(),
             tag_header=self._tag_header,
+            hint_header=self._tag_header,
         )
 
         with contextlib.suppress(NotImplementedError, AttributeError, TypeError):  # some caches have no single size
@@ -250,9 +319,8 @@ class StepWatcher:
                 self._open.append(tracked)
 
     def _finish(self, tracked: _OpenRequest, page_tokens: int) -> None:
-        if tracked.running is not None:
-            tracked.running.is_finished = True
-        if tracked.hint is None and not tracked.output_ids:
+        tracked.running.is_finished = True
+        if not (tracked.output_ids or (tracked.hint and tracked.has_started)):
             return
 
         tokens: Any = tracked.prompt.tokens[:]
@@ -260,6 +328,13 @@ class StepWatcher:
         whole = tracked.prompt._replace(tokens=tokens)
         self._note_salt(whole, page_tokens)  # the output of a short prompt completes its first page
         self._reporter.send(FinishedRequest(whole, tracked.hint))
+
+
+def _take_hint(request: Any) -> Hint | None:
+    """A request's retention hint. One that was appended to its routing key is removed from that."""
+    request.routing_key, appended = split_hint(request.routing_key)
+    params = as_params(appended) or request.sampling_params.custom_params
+    return hint_in(params, "custom_params", log)
 
 
 def _routing_key_header() -> str:
@@ -316,53 +391,3 @@ def _is_paused(scheduler: Any) -> bool | None:
 
 def _is_bigram(scheduler: Any) -> bool:
     return bool(getattr(scheduler.tree_cache, "tree_core", scheduler.tree_cache).is_eagle)
-
-
-_watchers: weakref.WeakSet[StepWatcher] = weakref.WeakSet()
-_hooked: set[str] = set()
-
-
-def watch(watcher: StepWatcher) -> None:
-    """Activate `watcher` for as long as it lives, if this process has a scheduler."""
-    if SCHEDULER_MODULE not in sys.modules:
-        return
-
-    from sglang.srt.plugins.hook_registry import HookRegistry, HookType
-
-    hooks = {
-        "_add_request_to_queue": (_before_queue, HookType.BEFORE),
-        "run_batch": (_before_batch, HookType.BEFORE),
-        "on_idle": (_when_idle, HookType.AFTER),
-        "release_host_resources": (_before_exit, HookType.BEFORE),  # SGLang skips it after a crash
-    }
-    try:
-        for name in hooks.keys() - _hooked:
-            target = f"{SCHEDULER_MODULE}.Scheduler.{name}"
-            pkgutil.resolve_name(target)
-            HookRegistry.register(target, *hooks[name])
-            _hooked.add(name)
-        HookRegistry.apply_hooks()
-    except Exception as error:  # noqa: BLE001 - other releases may fail in any way
-        watcher.give_up(error)
-    else:
-        watcher.activate()
-        _watchers.add(watcher)
-
-
-def _before_queue(scheduler: Any, req: Any, *_: Any, **__: Any) -> None:
-    for watcher in _watchers:
-        watcher.queue(scheduler, req)
-
-
-def _before_batch(scheduler: Any, batch: Any, *_: Any, **__: Any) -> None:
-    for watcher in _watchers:
-        watcher.step(scheduler, batch)
-
-
-def _when_idle(_result: Any, scheduler: Any, *_: Any, **__: Any) -> None:
-    _before_batch(scheduler, None)
-
-
-def _before_exit(*_: Any, **__: Any) -> None:
-    for watcher in _watchers:
-        watcher.leave()

@@ -24,20 +24,24 @@ from sglang.version import __version__
 
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.notices import Notices
+from kvmesh.engines.purges import covers
 from kvmesh.engines.releases import warn_if_untested
-from kvmesh.engines.sglang import identity, model_files, steps, updates
+from kvmesh.engines.sglang import hooks, identity, model_files, ranks, steps, updates
 from kvmesh.engines.sglang.arguments import warn_of_arguments, warn_of_page_size
 from kvmesh.engines.sglang.identity import KV
 from kvmesh.engines.sglang.labels import PageLabels
 from kvmesh.engines.sglang.memory import HostPages
 from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
+from kvmesh.engines.sglang.purges import FirstRankPurges, OtherRankPurges, PurgeRelay
 from kvmesh.engines.sglang.reports import Reporter, Serving
 from kvmesh.engines.sglang.spaces import PoolSpaces
 from kvmesh.fetch.load_choice import lengths_worth_loading
 from kvmesh.fetch.price import prefix_costs_s
+from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.protocol.queries.purge_log import Tombstone
 from kvmesh.transport.errors import UnsupportedModelError
 
 log = logging.getLogger("sglang.kvmesh")
@@ -73,7 +77,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
             self._settings.get("deadline_s"),
             lambda: self._spaces.weights(),
             lambda: self._steps.is_active,
-            labels=PageLabels(self._host_pages),
+            labels=PageLabels(self._host_pages, _evicts_by_recency),
         )
         self._pools: dict[str, PoolStorage] = {}
         pages: Any = None
@@ -85,6 +89,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         self._watch = updates.watch_caller()
         if self._watch is not None:
             self._watch.use_name(self._settings.get("revision"))
+            if self._watch.has_computed:
+                self._backend.labels.note_unseen_requests()
         self._spaces = PoolSpaces(self._find_model, self._notices, self._settings.get("tenant", ""), self._watch)
 
         if is_first:
@@ -95,12 +101,17 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
             self._link,
             self._shared_pools,
             self._backend.labels,
+            self._new_purges(),
             serving if is_first else None,
             self._notices,
             self._backend.deadline_s,
         )
-        self._steps = steps.StepWatcher(self._reporter, self._backend.salts, self._backend.labels, self._notices)
-        steps.watch(self._steps)
+        may_flush = storage_config.pp_size == 1 or not __version__.startswith("0.")  # its stages do not vote
+        self._steps: steps.StepWatcher = steps.StepWatcher(
+            self._reporter, self._backend.salts, self._backend.labels, self._notices, may_flush=may_flush
+        )
+        hooks.watch(self._steps)
+        self._reporter.start()
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Register the pool for all methods but the "v2" ones."""
@@ -207,6 +218,29 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         self._reporter.close()
 
     # --- internals -------------------------------------------------------------------------------------------------
+    def _new_purges(self) -> FirstRankPurges | OtherRankPurges:
+        store = ranks.store_of_backend(self._config)
+        relay = None if store is None else PurgeRelay(store)
+        if not _is_first_rank(self._config):
+            return OtherRankPurges(self._backend.labels, relay)
+
+        return FirstRankPurges(
+            self._link,
+            self._backend.labels,
+            relay,
+            concerns=self._is_concerned,
+            is_followed=lambda: self._steps.is_active,
+            has_cache=lambda: self._steps.has_cache,
+        )
+
+    def _is_concerned(self, tombstone: Tombstone) -> bool:
+        """False for a purge of another tenant or model. Until the weights are read, any model may be this one."""
+        if tombstone.by == "tenant":
+            return tombstone.value == tag_of(self._settings.get("tenant", ""))
+
+        space = self._pools[KV].space() if KV in self._pools else None
+        return tombstone.by != "model" or space is None or covers(tombstone, space, [_served_name()], "", "")
+
     def _find_model(self) -> identity.ServedModel:
         from sglang.srt.runtime_context import get_server_args
 
@@ -329,6 +363,12 @@ def _is_buffer_only() -> bool:
     from sglang.srt.runtime_context import get_server_args
 
     return getattr(get_server_args(), "hicache_host_memory_mode", "") == "buffer_only"
+
+
+def _evicts_by_recency() -> bool:
+    from sglang.srt.runtime_context import get_server_args
+
+    return getattr(get_server_args(), "radix_eviction_policy", "lru") == "lru"
 
 
 def _served_name() -> str:

@@ -3,6 +3,8 @@
 However a trainer writes the weights, it calls the scheduler: to update them, to flush the cache, to resume. So the
 watch wraps each request to the scheduler that is not known to be harmless, and each flush, which may come later than
 its request. SGLang's `HookRegistry` is not used: it ignores a late hook on a function that another plugin has hooked.
+
+A flush that only kvmesh has requested, after a purge, follows no update. It costs no checksum, and changes no name.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvmesh.engines.sglang import flush
 from kvmesh.engines.sglang.process import SCHEDULER_MODULE
 from kvmesh.engines.sglang.rank_weights import RankWeights
 from kvmesh.engines.sglang.ranks import ranks_of_process
@@ -64,9 +67,20 @@ def _add_hooks(weights: WeightWatch) -> None:
     dispatch: Callable[..., Any] = TypeBasedDispatcher.__call__
     reset: Callable[..., None] = HiCacheController.reset
 
+    flush_callers: set[str] = set()  # since the last flush
+
     def dispatch_and_look(dispatcher: Any, request: Any) -> Any:
-        if type(request).__name__ in HARMLESS_REQUESTS:
+        kind = type(request).__name__
+        if kind in HARMLESS_REQUESTS or (kind == flush.FLUSH_REQUEST and getattr(request, "pp_probe", False)):
             return dispatch(dispatcher, request)
+        if flush.is_own(request):
+            flush_callers.add("kvmesh")
+            return dispatch(dispatcher, request)
+
+        if kind == flush.FLUSH_REQUEST:
+            flush_callers.add("operator")
+        else:
+            flush_callers.discard("kvmesh")  # that flush has failed, and this request may cause one
         with weights.call():
             return dispatch(dispatcher, request)
 
@@ -74,7 +88,9 @@ def _add_hooks(weights: WeightWatch) -> None:
         reset(controller)
         if mm_schedule.embedding_cache is not None:
             mm_schedule.embedding_cache.clear()  # before 1.0, SGLang keeps the encoder outputs of earlier weights
-        weights.flushed()
+        if flush_callers != {"kvmesh"}:
+            weights.flushed()
+        flush_callers.clear()
 
     TypeBasedDispatcher.__call__ = dispatch_and_look
     HiCacheController.reset = reset_and_look

@@ -70,6 +70,11 @@ class WeightWatch:
         """No name is safe, not even a private one: the weights' memory is released, or changes would go unnoticed."""
         return self._is_released or self._failure is not None
 
+    @property
+    def has_computed(self) -> bool:
+        """Whether the engine had computed anything before the latest `call`."""
+        return self._steps_at_call > 0
+
     def objection(self) -> Objection | None:
         """Why the engine must use `private_name` now; None if it may share. Thread-safe."""
         if own := self._failure or self._objection:

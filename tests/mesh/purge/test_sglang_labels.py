@@ -1,16 +1,20 @@
 """A purge by label among SGLang's pages, which may be saved long after their request: a real backend on an agent."""
 
 import itertools
+import json
 import time
 from array import array
 
 import pytest
 
 from kvmesh.keys.prompts import prompt_chain
+from kvmesh.prompts.body import MESSAGES, RESPONSES
+from kvmesh.protocol.prompt_tags import SGLANG_HEADER
+from kvmesh.router.tagging import TaggedRequest, hinted
 from kvmesh.store.awaited import AWAITED_S
 from tests.mesh.engines.sglang.fixtures import attach, model
 from tests.mesh.engines.sglang.scheduler import Request, Scheduler
-from tests.mesh.engines.sglang.support import PAGE, PAGES, host_pool
+from tests.mesh.engines.sglang.support import PAGE, PAGES, host_pool, places
 from tests.mesh.tiers.support import Node
 from tests.support.waiting import wait_until
 
@@ -59,6 +63,9 @@ class Host(Node):
         return self.count(prompt_chain(space, request.origin_input_ids + request.output_ids[:-1], "")[1])
 
     def purge(self, label):
+        """SGLang drops the open requests first, since it follows a purge only when it is idle."""
+        self.engine.waiting_queue.clear()
+        self.engine.prefilled.clear()
         result = self.mesh.purge(label=label)
         return result["complete"], result["chunks"]
 
@@ -190,10 +197,50 @@ def test_page_from_before_the_backend_was_attached_fails_the_purge_and_later_one
     later = host.compute()
 
     host.engine.save(later)
-    assert host.purge("customer") == (True, 0)
-
     host.engine.save(earlier)
+
+    result = host.mesh.purge(label="customer")
+    assert (result["complete"], result["nodes"][0]["unattributed"]) == (False, 1)
+    assert host.pages(later) == 1
+
+
+def test_page_that_no_request_explains_fails_the_purge(host):
+    host.engine.save(host.compute())
+    host.engine.save(Request(range(PAGE + 1), hint={"label": "customer"}))
+
     assert host.purge("customer") == (False, 0)
+
+
+def test_response_on_a_decode_server_has_the_label(host):
+    """It runs no prefill batch, and saves each page by itself (``DecodeKVCacheOffloadManager``)."""
+    requests = [Request([first] * (PAGE + 1), hint=hint) for first, hint in enumerate([{"label": "customer"}, None])]
+    for request in requests:
+        host.engine.hooks.queue(host.engine, request)
+        host.engine.finish(request, range(4 * PAGE))
+    host.engine.wait_for_reports()
+    host.pause()
+
+    for name in (name for request in requests for name in request.page_names()[1:]):
+        host.engine.storage.batch_set_v1([name], places(0))
+
+    assert host.purge("customer") == (True, 4)
+    assert host.mesh.stats()["store"]["chunks"] == 4
+
+
+@pytest.mark.parametrize("path", [RESPONSES, MESSAGES])
+def test_label_that_a_router_has_appended_reaches_the_pages_and_the_clients_values_are_restored(host, path):
+    header = {SGLANG_HEADER: "route"}
+    sent = hinted(SGLANG_HEADER, b'{"label": "customer"}', path, header, TaggedRequest({}, b'{"extra_key": null}'))
+    request = Request(range(PAGE + 1))
+    request.extra_key = json.loads(sent.body)["extra_key"]
+    request.routing_key = (header | sent.headers)[SGLANG_HEADER]
+
+    host.engine.hooks.receive(host.engine, [object(), request])
+    host.engine.start(request)
+    host.engine.save(request)
+
+    assert (request.extra_key, request.routing_key) == (None, "route")
+    assert host.purge("customer") == (True, 1)
 
 
 def test_page_of_a_scheduler_that_cannot_be_followed_fails_the_purge(host):

@@ -11,7 +11,7 @@ from unittest import mock
 
 import torch
 
-from kvmesh.engines.sglang import steps
+from kvmesh.engines.sglang import flush, steps
 from kvmesh.engines.sglang.reports import Prompt
 from tests.mesh.engines.sglang.support import PAGE, PAGES
 
@@ -44,7 +44,7 @@ class Scheduler:
     max_total_num_tokens = PAGES * PAGE
     total_prefill_uncached_tokens = total_prefill_busy_us = 0
     load_inquirer = SimpleNamespace(get_num_waiting_uncached_tokens=lambda: 0)
-    tree_cache = SimpleNamespace(is_eagle=False, evictable_size=lambda: 0)
+    tree_cache = SimpleNamespace(is_eagle=False, evictable_size=lambda: 0, supports_prefix_sharing=lambda: True)
     token_to_kv_pool_allocator = SimpleNamespace(available_size=lambda: PAGES * PAGE)
 
     def __init__(self, storage, *, passes_prefix=True):
@@ -53,11 +53,50 @@ class Scheduler:
         self.waiting_queue = []
         self.running_batch = SimpleNamespace(reqs=[])
         self.pause_state = SimpleNamespace(paused=False)
+        self.flush_wrapper = SimpleNamespace()
+        self.prefilled = []
+        """The requests that keep it busy until they finish."""
+        self.flushes = 0
+        self.on_flush = lambda: None
+        """Empties the caller's model of the prefix cache. The backend's thread may call it."""
         self.hooks = storage._steps
         self.hooks.is_active = True
+        self._lock = threading.RLock()
+
+        # The real loop turns while no request comes. This one borrows the backend's thread.
+        next_report = storage._reporter._next
+
+        def turn_and_wait():
+            self.ingest()
+            return next_report()
+
+        if storage._reporter._serving is not None:
+            storage._reporter._next = turn_and_wait
+
+    def is_fully_idle(self):
+        return not self.waiting_queue and all(request.is_finished for request in self.prefilled)
+
+    def ingest(self):
+        """As ``ingest_requests`` on the first rank, which flushes at once if the backend asks for that."""
+        if self.storage._backend.labels.needs_flush:
+            with self._lock, mock.patch.object(flush, "own_request"):
+                if self.hooks.flush_request(self) is not None:
+                    self.flush_cache()
+
+    def flush_cache(self):
+        with self._lock:
+            self.flushes += 1
+            self.on_flush()
+            self.hooks.flushed()
+            self.storage._reporter.send(self.storage._reporter._load._replace(prefilled_tokens=0, prefilled_s=0.0))
+
+    def send_control_output(self, output, recv_req):
+        raise NotImplementedError
 
     def step(self, request=None):
         """Prefill `request`, or be idle."""
+        with self._lock:
+            self.prefilled = [other for other in (*self.prefilled, request) if other and not other.is_finished]
         mode = SimpleNamespace(is_extend_without_speculative=lambda: True)
         batch = request and SimpleNamespace(forward_mode=mode, reqs=[request], extend_num_tokens=1)
         with mock.patch.object(steps, "_data_parallel_rank", return_value=0):

@@ -1,21 +1,29 @@
-"""Each SGLang release has what kvmesh reads and wraps in order to know an engine's weights."""
+"""Each SGLang release has what kvmesh reads and wraps in order to know an engine's weights, and to follow purges."""
 
 import re
 from pathlib import Path
 
 import pytest
 
+from kvmesh.engines.sglang.hooks import HOOKS
 from kvmesh.engines.sglang.updates import HARMLESS_REQUESTS
 from tests.mesh.engines.engine_source import every_release
 
 USED = {
-    "Scheduler": "__init__ tp_worker draft_worker weight_updater forward_ct forward_stream _request_dispatcher",
+    "Scheduler": "__init__ tp_worker draft_worker weight_updater forward_ct forward_stream _request_dispatcher "
+    f"flush_wrapper is_fully_idle {' '.join(HOOKS)}",
+    "SchedulerFlushWrapper": "_flush_cache _send_output",
+    "FlushCacheReqInput": "rid",
+    "BasePrefixCache": "supports_prefix_sharing",
+    "HiCacheStorageConfig": "dp_rank",
+    "GenerateReqInput": "routing_key",
+    "TokenizedGenerateReqInput": "routing_key",
     "SchedulerWeightUpdaterManager": "offload_tags _session",
     "TpModelWorker": "weight_update_runners",
     "BaseSpecWorker": "weight_update_runners",
     "ModelRunner": "model eplb_manager",
     "ExpertLocationMetadata": "num_local_physical_experts physical_to_logical_map_cpu",
-    "TokenizerManager": "_tokenize_one_request server_args",
+    "TokenizerManager": "_tokenize_one_request generate_request server_args",
     "HiCacheController": "reset",
     "MultiModalStaticCache": "clear",
     "TypeBasedDispatcher": "__call__",
@@ -24,7 +32,16 @@ USED = {
 TEXTS = {
     "srt/constants.py": ['GPU_MEMORY_TYPE_WEIGHTS = "weights"'],
     "srt/plugins/__init__.py": ['"sglang.srt.plugins"'],
-    "srt/managers/scheduler.py": ["    load_plugins()", "self._request_dispatcher(recv_req)", "self.forward_ct += 1"],
+    "srt/managers/scheduler.py": [
+        "    load_plugins()",
+        "self._request_dispatcher(recv_req)",
+        "self.forward_ct += 1",
+        "local_reqs = self._poll_timeout_aborts()",
+        "recv_requests(local_reqs=local_reqs)",
+        "def send_control_output(self, output, recv_req)",
+        "def process_input_requests(self, recv_reqs",
+    ],
+    "srt/entrypoints/openai/serving_responses.py": ["extra_key=request.extra_key", "cache_salt=request.cache_salt"],
     "srt/managers/cache_controller.py": ["class HiCacheController"],
     "srt/managers/mm_schedule.py": ["embedding_cache = MultiModalStaticCache("],
     "srt/eplb/expert_location.py": ["def get_global_expert_location_metadata("],
@@ -47,6 +64,13 @@ def test_release_has_every_name(release):
     ]
     missing += [text for file in TEXTS for text in TEXTS[file] if text not in release.texts[Path(file)]]
     assert not missing
+
+
+@every_release("sglang")
+def test_messages_api_has_a_salt_and_pipeline_stages_vote_on_a_flush_from_1_0_on(release):
+    is_new = release.version >= (1,)
+    assert ("cache_salt" in release.members("AnthropicMessagesRequest")) == is_new
+    assert ("prepare_pp_probe" in release.members("SchedulerFlushWrapper")) == is_new
 
 
 @every_release("sglang")
