@@ -26,6 +26,7 @@ UNSUPERVISED = {
     "transport/zmq/sender.py _run": "the same",
     "mesh/disk/eraser.py _run": "it ends with its queue, and starts with the next item",
     "mesh/disk/offloader.py _work": "the same",
+    "mesh/store/arena_eraser.py _run": "the same",
     "mesh/store/inspector.py _run": "the same",
     "mesh/provenance/fact_log.py _save": "the same",
     "discovery/gossip/network/network.py _write": "the same",
