@@ -20,7 +20,7 @@ from tests.mesh.engines.sglang import support as sglang
 from tests.mesh.engines.sglang.weights import Rank
 from tests.mesh.engines.vllm.configs import Layer, attention, cache_config_of, config_of
 from tests.mesh.engines.vllm.engine_core import EngineCore
-from tests.mesh.engines.vllm.interface import CONNECTOR, BlockPool
+from tests.mesh.engines.vllm.interface import CONNECTOR, BlockPool, kv_cache_manager
 from tests.mesh.engines.vllm.worker_hooks import after_forward, before_forward
 from tests.support.engine import StubEngine
 
@@ -124,7 +124,7 @@ class Vllm(Engine, EngineCore):
         pool.num_gpu_blocks = cache_config.num_blocks
         pool.cached_block_hash_to_block = {}
         self.connector = connector.MeshConnector(config(0), roles.SCHEDULER, cache_config)
-        self.connector._kv_cache_manager = Fields(block_pool=pool, get_block_ids=lambda _: self._block_ids)
+        self.connector._kv_cache_manager = kv_cache_manager(pool, lambda _: self._block_ids)
 
         used = cache_config_of(spec, num_blocks=blocks, prefix_cache_retention_interval=0)
         self.workers = [connector.MeshConnector(config(rank), roles.WORKER, used) for rank in range(tp)]

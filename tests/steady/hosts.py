@@ -284,9 +284,9 @@ def watch_reports(engine):
     send_report = reporter._send
     unsent = set()
 
-    def queued(report):
+    def queued(report, *fence):
         unsent.add(id(report))
-        queue_report(report)
+        queue_report(report, *fence)
 
     def sent(mesh, report):
         send_report(mesh, report)

@@ -1,4 +1,4 @@
-"""How the connectors patch vLLM, and read or change its private state. `client_inputs` and `media` do so too.
+"""How the connectors patch vLLM, and read or change its private state. `client_inputs`, `media` and `purging` too.
 
 vLLM's connector API offers none of this. ``make test-releases`` checks the names in each supported release. This module
 reads vLLM's objects and imports none of them at its top, so that tests can replace them.
@@ -23,6 +23,8 @@ reads vLLM's objects and imports none of them at its top, so that tests can repl
 | the pool's `unpin_blocks`, blocks' `ref_cnt` | learn when a block is reused | the log says that nothing is shared |
 | the pool's `free_blocks`, wrapped | reuse unsaved windows last | more saves are dropped |
 | the pool's `evict_blocks` | uncache states after their save | an internal error is logged |
+| lookups and the pool's caching, wrapped (`purging`) | drop a purge's blocks | purges name the engine |
+| the encoder cache manager, wrapped (`purging`) | drop a purge's encoder outputs | purges name the engine |
 | the pool's `kv_event_queue` | repeat KV events after a reset | an internal error is logged |
 | `ProcessorInputs.get_mm_hashes`, wrapped | hash media alike on all nodes | only equal model paths share them |
 """
@@ -55,6 +57,11 @@ log = logging.getLogger("vllm.kvmesh")
 def calling_engine() -> Any:
     """The engine core that is constructing the caller; None if none is on the call stack."""
     return _calling(lambda owner: hasattr(owner, "set_weight_version"))
+
+
+def calling_scheduler() -> Any:
+    """The scheduler that is constructing the caller; None if none is on the call stack."""
+    return _calling(lambda owner: hasattr(owner, "update_from_output"))
 
 
 def _calling(is_wanted: Callable[[type], bool]) -> Any:

@@ -62,7 +62,7 @@ READ = {
         Read("EngineCore", "set_weight_version scheduler preprocess_add_request is_sleeping model_executor"),
         Read("PrefetchOffloader", "module_offloaders"),
         Read("FusedMoEWithLoRA", "w13_lora_a_stacked"),
-        Read("Scheduler", "defer_block_free"),
+        Read("Scheduler", "defer_block_free update_from_output"),
         Read("Worker", "determine_available_memory init_snapshot requested_memory peak_activation_memory"),
         Read("GPUModelRunner", "extensible_kv_cache", since=(0, 34)),
         Read("ExtensibleKVCache", "reserved_headroom_bytes torch_reserve_growth_bytes", since=(0, 34)),

@@ -28,8 +28,13 @@ class Recorder:
     def lookup(self, *_: Any, **__: Any) -> Lookup:
         return Lookup(0, 0)
 
-    def put(self, space: Namespace, chunks: Mapping[bytes, torch.Tensor], label: str = "") -> PutResult:
-        for key, tensor in chunks.items():
+    def put(self, space: Namespace, chunks: Mapping[bytes, Any], label: str = "") -> PutResult:
+        for key, source in chunks.items():
+            tensor = source
+            if callable(source):
+                [spec] = space.tensors.values()
+                source(tensor := torch.empty(spec.shape, dtype=getattr(torch, spec.dtype)))
+
             assert tensor.nbytes == space.chunk_bytes
             content = sha256(tensor.view(torch.uint8).numpy().tobytes()).hexdigest()
             self.chunks.append(f"{space.id[:16]} {key.hex()[:16]} {content[:16]}")

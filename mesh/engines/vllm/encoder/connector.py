@@ -8,12 +8,14 @@ Written for the interface of vLLM 0.32 (``vllm/distributed/ec_transfer/ec_connec
 
 from __future__ import annotations
 
+import functools
 import logging
+import threading
 from collections import Counter, deque
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 import vllm
@@ -33,13 +35,18 @@ from kvmesh.engines.vllm.encoder.outputs import (
     medium_of,
 )
 from kvmesh.engines.vllm.guard import safe
+from kvmesh.engines.vllm.purging.engine_purges import POLL_S, EnginePurges
+from kvmesh.engines.vllm.purging.save_check import SaveCheck
+from kvmesh.engines.vllm.purging.usage import Usage, named_space
 from kvmesh.engines.vllm.scheduler.health import notices_of
 from kvmesh.engines.vllm.scheduler.request_tracker import hint_of
-from kvmesh.engines.vllm.scheduler.startup import revision_of
+from kvmesh.engines.vllm.scheduler.startup import purge_scope, revision_of
 from kvmesh.engines.vllm.stats import Counts, PromCounts
 from kvmesh.engines.vllm.weight_watch import WeightWatch
 from kvmesh.engines.weights import RevisionReader
+from kvmesh.keys.namespace import Namespace
 from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.supervisor import supervised_thread
 
 SAVES_MAX: Final = 64
 """The maximum number of pending saves. While it is reached, new encoder outputs are not saved."""
@@ -67,6 +74,18 @@ class EncoderPromMetrics(PromCounts, metrics.ECConnectorPromMetrics):  # type: i
     counters = _COUNTERS
 
 
+class OutputSave(NamedTuple):
+    """An output that a worker saves after it has encoded it."""
+
+    name: str
+    """The digest of the encoder's input."""
+    salt: str
+    label: str
+    usage: Usage
+    purge_position: tuple[int, int]
+    """See `SaveCheck`."""
+
+
 @dataclass
 class EncoderPlan(base.ECConnectorMetadata):  # type: ignore[misc]
     """The outputs that the workers load and save in one step."""
@@ -74,8 +93,8 @@ class EncoderPlan(base.ECConnectorMetadata):  # type: ignore[misc]
     revision: str | None = None
     """The model's revision. None while the weights are still being fingerprinted; nothing is saved until then."""
     loads: dict[str, torch.Tensor] = field(default_factory=dict)
-    saves: dict[str, tuple[str, str, str]] = field(default_factory=dict)
-    """The outputs to save after this step encodes them: vLLM's identifier -> (input digest, cache salt, label)."""
+    saves: dict[str, OutputSave] = field(default_factory=dict)
+    """The outputs to save after this step encodes them, by vLLM's identifier."""
 
 
 @dataclass
@@ -105,10 +124,12 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         deadline_s = settings.get("deadline_s", OUTPUT_DEADLINE_S)
 
         self._link = AgentLink(connect_to(settings.get("socket")), log=log)
+        self._model = settings.get("model") or identity.model_name(vllm_config)
+        self._tenant = settings.get("tenant", "")
         self._outputs = EncoderOutputs(
             self._link,
-            model=settings.get("model") or identity.model_name(vllm_config),
-            tenant=settings.get("tenant", ""),
+            model=self._model,
+            tenant=self._tenant,
             dtype=vllm_config.model_config.dtype,
             deadline_s=deadline_s,
             width=_expected_width(vllm_config),
@@ -120,6 +141,13 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         self._lookups: OutputLookups | None = None
         self._savers: ThreadPoolExecutor | None = None
         self._saves: deque[Future[bool]] = deque()
+
+        self._known_revision: str | None = None
+        """That of the latest plan or save."""
+        self._scope = purge_scope(vllm_config, settings, self._unsalted_space)
+        self._save_check = SaveCheck()
+        self._purge_count = 0
+        self._closed = threading.Event()
 
         if role is base.ECConnectorRole.WORKER:
             self._savers = ThreadPoolExecutor(1, "kvmesh-encoder")
@@ -138,6 +166,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             self._notices.warn(f"kvmesh does not share this engine's multimodal encoder outputs: {reason}", remedy)
             return
 
+        self._follow_purges()
         self._watch = WeightWatch(engine, config)
         self._checksum = self._watch.checksum()
         read_revision = revision_of(config, settings, engine)
@@ -149,6 +178,23 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         )
         repeats_max = LOOKUP_REPEATS_MAX if self.is_consumer else 0
         self._lookups = OutputLookups(self._load, deadline_s=deadline_s, repeats_max=repeats_max)
+
+    def _follow_purges(self) -> None:
+        """Follow them with the KV connector, which reports the engine's progress. Without one, poll in a thread."""
+        purges = EnginePurges.of_kv_connector()
+        if purges is not None:
+            purges.scopes.append(self._scope)
+            self._purges = purges
+        else:
+            self._purges = EnginePurges(self._link, self._scope)
+            supervised_thread("kvmesh-purges", self._poll_purges).start()
+
+    def _poll_purges(self) -> None:
+        while not self._closed.wait(POLL_S):
+            self._purges.poll()
+
+    def _unsalted_space(self, _adapter_name: str) -> Namespace:
+        return named_space(self._model, self._known_revision or "", self._tenant)
 
     def _load(self, name: str, rows: int, salt: str, decides: bool) -> torch.Tensor | None:
         revision = self._revision.value
@@ -176,6 +222,14 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         self._check_weights()
         if self._lookups is None:
             return True
+
+        self._purges.add_request(request)
+        if self._purge_count != self._purges.count:
+            self._purge_count = self._purges.count
+            self._lookups.forget_all()  # they may have loaded purged outputs
+        if self._purges.state_of(request).is_closed:
+            return True
+
         media = map(medium_of, request.mm_features)
         return self._lookups.are_known(media, num_computed_tokens, request.cache_salt or "")
 
@@ -194,11 +248,15 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         medium = medium_of(request.mm_features[index])
         name = self._lookups.name_of(medium)
         output = self._lookups.take(medium.identifier)
+        position = self._purges.position  # read first: a purge closes the fences before it moves on
+        state = self._purges.state_of(request)
         if output is not None:
             self._plan.loads[medium.identifier] = output
-        elif name is not None:
+        elif name is not None and not state.is_closed:
             hint = hint_of(request) or Hint()
-            self._plan.saves[medium.identifier] = name, request.cache_salt or "", hint.label
+            self._plan.saves[medium.identifier] = OutputSave(
+                name, request.cache_salt or "", hint.label, state.usage, position
+            )
         elif self.is_producer and medium.is_shared:
             self.counts["encoder_dropped"] += 1
         self.counts["encoder_encoded" if output is None else "encoder_loaded"] += 1
@@ -211,7 +269,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             self._check_weights()
         if self._lookups is not None:
             self._lookups.end_step(scheduler_output.free_encoder_mm_hashes)
-            plan.revision = self._revision.value
+            plan.revision = self._known_revision = self._revision.value
         return plan
 
     @safe(lambda: None)
@@ -283,8 +341,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
         output = encoder_cache[mm_hash].detach()
         written = torch.cuda.current_stream(output.device).record_event() if output.is_cuda else None
-        name, salt, label = plan.saves[mm_hash]
-        self._saves.append(self._savers.submit(self._save, plan.revision, name, output, salt, label, written))
+        self._saves.append(self._savers.submit(self._save, plan.revision, plan.saves[mm_hash], output, written))
 
     @safe(lambda: None)
     def build_connector_worker_meta(self) -> EncoderReport | None:
@@ -301,12 +358,16 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             else:
                 self.counts["encoder_dropped"] += 1
 
-    def _save(self, revision: str, name: str, output: torch.Tensor, salt: str, label: str, written: Any) -> bool:
+    def _save(self, revision: str, save: OutputSave, output: torch.Tensor, written: Any) -> bool:
+        self._known_revision = revision
+        check = functools.partial(
+            self._save_check.raise_if_purged, scope=self._scope, usage=save.usage, position=save.purge_position
+        )
         try:
             if written is not None:
                 torch.cuda.set_device(output.device)  # a new thread defaults to GPU 0, and would allocate memory there
                 written.synchronize()
-            return self._outputs.save(revision, name, output.cpu(), salt, label)
+            return self._outputs.save(revision, save.name, output.cpu(), save.salt, save.label, check)
         except KVMeshError as error:
             log.debug("a multimodal encoder output was not saved: %s", error)
         except Exception:
@@ -316,6 +377,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     @safe(lambda: None)
     def shutdown(self) -> None:
         """Stop all threads, and disconnect from the agent."""
+        self._closed.set()
         if self._lookups is not None:
             self._lookups.close()
         if self._savers is not None:

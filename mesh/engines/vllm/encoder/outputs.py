@@ -13,6 +13,7 @@ promises only outputs that are already loaded into this process. It is called be
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import logging
 import time
@@ -23,10 +24,11 @@ from typing import Any, Final, NamedTuple
 
 import torch
 
+from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
 from kvmesh.keys.namespace import Namespace, TensorSpec, salted
-from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.errors import KVMeshError, TensorError
 from kvmesh.transport.limits import GIB
 
 OUTPUT_DEADLINE_S: Final = 1.0
@@ -101,8 +103,22 @@ class EncoderOutputs:
         self._width = output.shape[-1]
         return output[:rows]
 
-    def save(self, revision: str, name: str, output: torch.Tensor, salt: str, label: str = "") -> bool:
-        """Store an output. Returns whether the agent has taken all of it."""
+    def save(
+        self,
+        revision: str,
+        name: str,
+        output: torch.Tensor,
+        salt: str,
+        label: str = "",
+        check: Callable[[Mesh], None] = lambda _mesh: None,
+    ) -> bool:
+        """Store an output. Returns whether the agent has taken all of it.
+
+        `check` is called for each chunk between its reservation and its commit, and may raise to end the save.
+        """
+        if output.dtype is not self._dtype:  # `copy_` would convert it
+            raise TensorError(f"an encoder output has dtype {output.dtype}, and its model {self._dtype}")
+
         rows, width = output.shape
         space, chain = self._chain(revision, name, rows, width, salt)
         size = space.chunk_tokens
@@ -112,9 +128,15 @@ class EncoderOutputs:
 
         widths, [key] = self._width_chain(revision, name, salt)
         with self._link.use() as mesh:
-            if mesh.put(space, dict(zip(chain, pieces, strict=True)), label=label).refused:
+
+            def write(piece: torch.Tensor, view: Any) -> None:
+                check(mesh)
+                view.copy_(piece)
+
+            writers = [functools.partial(write, piece) for piece in pieces]
+            if mesh.put(space, dict(zip(chain, writers, strict=True)), label=label).refused:
                 return False
-            size_chunk = {key: torch.tensor([width], dtype=torch.int32, device="cpu")}
+            size_chunk = {key: functools.partial(write, torch.tensor([width], dtype=torch.int32, device="cpu"))}
             return not mesh.put(widths, size_chunk, label=label).refused
 
     def _get(self, space: Namespace, chain: Sequence[bytes], ends_s: float, decides: bool) -> torch.Tensor | None:
@@ -245,6 +267,10 @@ class OutputLookups:
             lookup = self._lookups.pop(identifier, None)
             if lookup is not None and lookup.job is not self._hung_job:
                 lookup.job.cancel()
+
+    def forget_all(self) -> None:
+        """Drop all lookups. Requests that still wait start theirs again."""
+        self.forget(list(self._lookups))
 
     def reset(self) -> None:
         """Forget all lookups and cached identifiers. Called after vLLM has cleared its encoder cache."""

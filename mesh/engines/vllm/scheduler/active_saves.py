@@ -61,7 +61,7 @@ class ActiveSave:
     keys: Sequence[bytes] = ()
     """The chunk keys of the first worker that saves. Empty until the save starts."""
     is_cancelled: bool = False
-    """vLLM has reused one of the save's blocks, or other weights may have computed them."""
+    """vLLM has reused one of the save's blocks, other weights may have computed them, or a purge covers it."""
     is_tail: bool = False
     """If true, `chunks` are indexes of short chunks within the tail."""
     evicts: bool = False
@@ -140,6 +140,10 @@ class ActiveSaves:
 
     def take_new(self) -> tuple[list[SaveJob], list[int]]:
         """The saves that the workers have to start, and those that they have to cancel."""
+        for save in [self._active[job_id] for job_id in self._new]:
+            if not save.tracker.fence.begin_save():
+                self._cancel(save)
+
         while self._unreleased:
             self._release(self._unreleased.pop())
 
@@ -155,6 +159,7 @@ class ActiveSaves:
             save = self._active[job_id]
             if self._completed[job_id] >= len(self._savers[save.kind]):
                 del self._completed[job_id]
+                save.tracker.fence.end_save()
                 self.remove(save)
                 self._note_saved(save)
 
@@ -177,6 +182,19 @@ class ActiveSaves:
         for save in unsent:
             if is_affected(save.tracker.request):
                 self._cancel(save)
+
+    def cancel_purged(self) -> None:
+        """Cancel all saves of the requests that a purge covers."""
+        for save in list(self):
+            if save.tracker.fence.is_closed and not save.is_cancelled:
+                self._cancel(save)
+
+    def close(self) -> None:
+        """No report of the workers will be read any more, so no purge must wait for one."""
+        for save in list(self):
+            if save.keys and save.job_id not in self._new:
+                del self._active[save.job_id]
+                save.tracker.fence.end_save()
 
     def remove(self, save: ActiveSave) -> None:
         """Forget a save that has ended, or that is not needed."""

@@ -1,7 +1,8 @@
 """The scheduler side's reports to the agent: the engine's queue, each prompt's cache hits, and retention hints.
 
 One thread sends all reports, in order: a request's report cancels earlier retention hints for its chunks, so it must
-arrive before the request's own hint.
+arrive before the request's own hint. That thread also follows purges, so a purged request's reports never follow the
+report that the engine is fenced.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.resaves import MemoryCheck
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
+from kvmesh.engines.vllm.purging.engine_purges import EnginePurges
+from kvmesh.engines.vllm.purging.fence import Fence
 from kvmesh.engines.vllm.scheduler.active_saves import BlockPool
 from kvmesh.engines.vllm.scheduler.block_usage import block_usage
 from kvmesh.engines.vllm.scheduler.checkpoints import Checkpoints
@@ -67,6 +70,7 @@ class Serving(NamedTuple):
     limits: EngineReport = EngineReport()
     """The constant fields of the engine's load reports; used as the template for each report."""
     health: EngineHealth | None = None
+    purges: EnginePurges | None = None
 
 
 class ScheduledRequest(NamedTuple):
@@ -179,7 +183,7 @@ class Reporter:
         self._checkpoints = checkpoints
         self._rate = rate
         self._clock = clock
-        self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[tuple[Report, Fence | None] | None] = queue.SimpleQueue()
 
         # Written by the scheduler's thread:
         self.stepped_at = clock()
@@ -198,12 +202,13 @@ class Reporter:
         self._memory_check = MemoryCheck(log)
         self._ask_peers_at = 0.0
         self._interval_s = ENGINE_TELL_S
+        self._progress = serving.purges.progress() if serving.purges else None
         supervised_thread("kvmesh-reports", self._run).start()
 
     # --- the scheduler's thread --------------------------------------------------------------------------------------
-    def send(self, report: Report) -> None:
-        """Queue a report for the thread. Never blocks."""
-        self._queue.put(report)
+    def send(self, report: Report, fence: Fence | None = None) -> None:
+        """Queue a report for the thread, which drops it if a purge has closed `fence` by then. Never blocks."""
+        self._queue.put((report, fence))
 
     def close(self) -> None:
         """Tell the thread to exit. This does not wait for it, since the agent may hang."""
@@ -279,13 +284,32 @@ class Reporter:
                 log.exception("internal error in kvmesh: a report to the agent failed; the engine continues")
 
     def _next(self) -> Report | None:
-        try:
-            report = self._queue.get(timeout=self._interval_s)
-        except queue.Empty:
-            return self._load
-        if isinstance(report, EngineReport):
-            self._load = report
-        return report
+        """The next queued report; or the last load again, after a silence or if a purge has progressed."""
+        purges = self._serving.purges
+        repeat_at = time.monotonic() + self._interval_s
+        while not self._has_followed_purge() and (left_s := repeat_at - time.monotonic()) > 0:
+            try:
+                queued = self._queue.get(timeout=min(left_s, purges.wait_s) if purges else left_s)
+            except queue.Empty:
+                continue
+            if queued is None:
+                return None
+
+            report, fence = queued
+            if isinstance(report, EngineReport):
+                self._load = report
+            if fence is None or not fence.is_closed:
+                return report
+        return self._load
+
+    def _has_followed_purge(self) -> bool:
+        purges = self._serving.purges
+        if purges is None:
+            return False
+
+        purges.poll()
+        before, self._progress = self._progress, purges.progress()
+        return self._progress != before
 
     def _send(self, mesh: Mesh, report: Report) -> None:
         if isinstance(report, Keeping):
@@ -315,7 +339,7 @@ class Reporter:
                 report = msgspec.structs.replace(report, cache_bytes=_cache_bytes(local, self._settings.num_blocks))
                 self._memory_check.compare(report.cache_bytes, mesh.arena_bytes)
 
-        report = self._rate.add_to(report)
+        report = self._rate.add_to(msgspec.structs.replace(report, purges=self._progress))
         report = msgspec.structs.replace(report, load_terms=self._load_terms(mesh), since_step_s=self._since_step_s())
         report = self._about["report"] = self._health.add_to(report)
         self._interval_s = PAUSED_TELL_S if report.is_paused else ENGINE_TELL_S

@@ -148,7 +148,7 @@ class RequestLookups:
         """Called as soon as a lookup has its keys. So routers learn them while the request still waits in the queue."""
         tag, tracker.tag = tracker.tag, None
         if tag is not None:
-            self._reporter.send(tagged_report(tag, tracker, lookup))
+            self._reporter.send(tagged_report(tag, tracker, lookup), tracker.fence)
 
     # --- waiting -----------------------------------------------------------------------------------------------------
     def result(self, tracker: RequestTracker) -> PrefixLookup | None:

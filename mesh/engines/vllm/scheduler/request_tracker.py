@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from kvmesh.engines.hints import Hint, hint_in, marks_warm_up
 from kvmesh.engines.vllm.messages import CacheId
+from kvmesh.engines.vllm.purging.fence import Fence
 from kvmesh.engines.vllm.scheduler.chains import Media
 from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces, PrefixLookup
 from kvmesh.protocol.prompt_tags import PromptTag, split_tag
@@ -77,6 +78,8 @@ class RequestTracker:
     """A repeated lookup that has not replaced `lookup` yet (`refresher`)."""
     tag: PromptTag | None = None
     """The router's tag for this prompt. Cleared once the prompt's chunk keys have been reported under it."""
+    fence: Fence = field(default_factory=Fence)
+    """Once a purge has closed it, nothing more of the request is saved, labelled or reported."""
     arrived_at: float = 0.0
     considered_at: float = 0.0
     """When vLLM last called `get_num_new_matched_tokens` for the request."""

@@ -127,6 +127,11 @@ class CacheSpaces:
         first = min(self._caches)
         return {name: self._spaces(tenant, adapter, self._change)[first] for name, adapter in fingerprints.items()}
 
+    def unsalted(self, adapter_name: str) -> Namespace | None:
+        """As `served`, for one adapter; the base model's if that is unknown. None while the weights are read."""
+        served = self.served([""])
+        return served.get(adapter_name) or served.get("")
+
     def namespace_set(self) -> NamespaceSet:
         """The namespaces of all workers, for routers."""
         return NamespaceSet.of(

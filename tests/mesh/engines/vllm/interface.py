@@ -84,11 +84,23 @@ def install_stubs(monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.setattr(sys.modules[name], field, value, raising=False)
 
 
+def kv_cache_manager(pool: Any, get_block_ids: Callable[[str], Any]) -> Any:
+    """A stub of vLLM's ``KVCacheManager``, whose prefix cache has no hits."""
+
+    def miss(request: Any) -> tuple[Any, int]:
+        return Fields(blocks=()), 0
+
+    return Fields(
+        block_pool=pool, get_block_ids=get_block_ids, coordinator=Fields(single_type_managers=()),
+        get_computed_blocks=miss, get_computed_blocks_for_connector=miss,
+    )  # fmt: skip
+
+
 class BlockPool:
     """A stub of vLLM's block pool, with reference counts and reuse callbacks."""
 
     def __init__(self, blocks: int) -> None:
-        self.blocks = [Fields(ref_cnt=0, block_id=number) for number in range(blocks)]
+        self.blocks = [Fields(ref_cnt=0, block_id=number, block_hash=None) for number in range(blocks)]
         self.watchers: dict[int, Callable[[Any], None]] = {}
 
     def get_num_free_blocks(self) -> int:
@@ -100,6 +112,21 @@ class BlockPool:
 
     def free_blocks(self, blocks: list[Any]) -> None:
         raise NotImplementedError
+
+    def cache_full_blocks(self, request: Any, blocks: list[Any], num_cached_blocks: int, num_full_blocks: int) -> None:
+        for block in blocks[num_cached_blocks:num_full_blocks]:
+            block.block_hash = request.request_id
+
+    def cache_partial_block(self, request: Any, block: Any) -> Any:
+        block.block_hash = request.request_id
+        return block.block_hash
+
+    def move_block_hashes(self, src_block: Any, dst_block: Any) -> None:
+        dst_block.block_hash, src_block.block_hash = src_block.block_hash, None
+
+    def evict_blocks(self, block_ids: set[int]) -> None:
+        for block_id in block_ids:
+            self.blocks[block_id].block_hash = None
 
     def unpin_blocks(self, blocks: list[Any], on_reuse: Callable[[Any], None]) -> None:
         for block in blocks:

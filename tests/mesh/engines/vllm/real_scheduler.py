@@ -114,10 +114,11 @@ class RealSchedulerVllm:
         """The number of engine steps in which the connector reported a failed or partial KV load."""
         self._output = None
 
-    def add(self, name, prompt, answer_tokens, params=None):
-        """Submit a request. `params`: its ``kv_transfer_params``."""
+    def add(self, name, prompt, answer_tokens, params=None, **fields):
+        """Submit a request. `params`: its ``kv_transfer_params``. `fields`: further ones of `Request`."""
         sampling = SamplingParams(max_tokens=answer_tokens, ignore_eos=True, extra_args={"kv_transfer_params": params})
-        request = self.requests[name] = Request(name, list(prompt), sampling, None, block_hasher=self._hasher)
+        request = Request(name, list(prompt), sampling, None, block_hasher=self._hasher, **fields)
+        self.requests[name] = request
         self.scheduler.add_request(request)
         return request
 

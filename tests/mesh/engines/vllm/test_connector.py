@@ -26,7 +26,7 @@ from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.stalled_agents import no_answers
 from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
 from tests.mesh.engines.vllm.engine_core import EngineCore
-from tests.mesh.engines.vllm.interface import CONNECTOR, BlockPool, connector
+from tests.mesh.engines.vllm.interface import CONNECTOR, BlockPool, connector, kv_cache_manager
 from tests.mesh.engines.vllm.worker_hooks import after_forward, before_forward
 from tests.support.agents import LocalAgents
 from tests.support.next_protocol import refused_engines
@@ -61,7 +61,7 @@ class ConnectorPair:
         self.blocks: dict[str, list[int]] = {}
         self.cache = {name: torch.rand(BLOCKS, 4, BLOCK, 16) for name in "01"}
         self.scheduler = module.MeshConnector(config, role.SCHEDULER, cache_config)
-        self.scheduler._kv_cache_manager = Fields(block_pool=self.pool, get_block_ids=lambda name: (self.blocks[name],))
+        self.scheduler._kv_cache_manager = kv_cache_manager(self.pool, lambda name: (self.blocks[name],))
         self.worker = module.MeshConnector(config, role.WORKER, cache_config)
         self.worker.register_kv_caches(self.cache)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import pickle
 from collections import Counter
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -26,6 +27,8 @@ if True:  # these imports need vLLM, so they follow the skip
     from vllm.v1.outputs import ECConnectorOutput
 
     from kvmesh.engines.vllm import MeshEncoderConnector, identity
+    from kvmesh.engines.vllm.encoder.connector import OutputSave
+    from kvmesh.engines.vllm.purging.usage import Usage
 
 __all__ = ["agents"]
 
@@ -37,7 +40,7 @@ def request(identifier, color, salt=None):
     pixels = inputs.MultiModalFieldElem(torch.full((3, 4, 4), float(color)), inputs.MultiModalBatchedField())
     data = inputs.MultiModalKwargsItem({"pixel_values": pixels})
     feature = inputs.MultiModalFeatureSpec(data, "image", identifier, inputs.PlaceholderRange(5, ROWS))
-    return SimpleNamespace(mm_features=[feature], cache_salt=salt, color=color)
+    return SimpleNamespace(mm_features=[feature], cache_salt=salt, lora_request=None, color=color)
 
 
 class EncoderConnectors(EngineCore):
@@ -190,10 +193,37 @@ def test_save_thread_selects_the_cuda_device_of_the_encoder_output(agents, monke
     engine = EncoderConnectors(agents.directory / "a.sock")
     try:
         output = late_gpu.GpuTensor(torch.ones(ROWS, WIDTH), 1)
-        assert engine.worker._savers.submit(
-            engine.worker._save, "r", "n", output, "", "", late_gpu.default.record_event()
-        ).result()
+        save = OutputSave("n", "", "", Usage.of(request("hash", 1)), (0, 0))
+        written = late_gpu.default.record_event()
+        assert engine.worker._savers.submit(engine.worker._save, "r", save, output, written).result()
     finally:
         engine.scheduler.shutdown()
         engine.worker.shutdown()
     assert not runtime.threads_on_gpu_0
+
+
+def test_worker_saves_no_output_of_a_request_that_is_purged_while_it_is_encoded(start, agents):
+    def bind_after_a_purge(plan):
+        agents.mesh("a").purge(salt="acme")
+        bind(plan)
+
+    engine = start()
+    bind = engine.worker.bind_connector_metadata
+    with mock.patch.object(engine.worker, "bind_connector_metadata", bind_after_a_purge):
+        engine.run(request("first", 1, "acme"))
+        engine.run(request("second", 2, "beta"))
+    wait_until(lambda: engine.scheduler._purges.position[1] >= 2, 5, "the scheduler knows of both purges")
+    engine.run(request("third", 3, "acme"))
+
+    asked = [request("first", 1, "acme"), request("second", 2, "beta"), request("third", 3, "acme")]
+    assert [start().run(image) for image in asked] == ["encoded", "loaded", "loaded"]
+
+
+def test_output_that_was_loaded_before_a_purge_is_not_used_after_it(start, agents):
+    start().run(request("hash", 1, "acme"))
+    engine = start()
+    engine.wait_for_media(request("hash", 1, "acme"))
+
+    agents.mesh("a").purge(salt="acme")
+    wait_until(lambda: engine.scheduler._purges.count, 5, "the scheduler knows of the purge")
+    assert engine.run(request("hash", 1, "acme")) == "encoded"

@@ -4,12 +4,15 @@ import itertools
 import json
 import random
 import threading
+from unittest import mock
 
 import pytest
 
+from kvmesh.engines.vllm.purging import engine_purges
 from kvmesh.engines.vllm.scheduler import saves
 from kvmesh.engines.vllm.worker import forms
 from kvmesh.protocol.handover import Handover
+from tests.support.waiting import wait_until
 
 interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is not installed here")
 if not hasattr(interface, "KVCacheLayerConfig"):
@@ -336,3 +339,32 @@ def test_aborting_a_request_ends_its_handover_wait(start):
     d.step()
     d.scheduler.finish_requests(request.request_id, type(request.status).FINISHED_ABORTED)
     assert lookup.done.wait(10)
+
+
+@every_family
+@pytest.mark.parametrize(("ahead", "asynchronous"), [(0, False), (1, True)], ids=["sync", "async with EAGLE"])
+def test_purges_amid_requests_change_no_byte_and_leave_no_block(start, fake_mesh, family, ahead, asynchronous):
+    def purge(*selection):
+        fake_mesh.record_purge(*selection)
+        count = len(fake_mesh.tombstones)
+        wait_until(lambda: fake_mesh.progress and fake_mesh.progress.dropped == count, 5, "the engine has followed")
+
+    rng = random.Random(1)
+    with mock.patch.object(engine_purges, "POLL_S", 0.002):
+        engine = start(family, ahead=min(ahead, family.modules_max), asynchronous=asynchronous)
+        for step in range(200):
+            if step % 8 == 0:
+                prompt = text(rng.randrange(20, 150)) + text(rng.randrange(30), step)
+                engine.ask(prompt, rng.randrange(1, 50), {"kvmesh": {"label": rng.choice("ab")}})
+            if rng.random() < 0.05:
+                purge("label", "a")
+            engine.step()
+
+        engine.ask(text(150), 40, {"kvmesh": {"label": "b"}})
+        engine.step()
+        purge("label", "a")
+        purge("label", "b")
+        engine.run()
+
+    assert all(request.status.name == "FINISHED_LENGTH_CAPPED" for request in engine.requests.values())
+    assert not len(engine.scheduler.kv_cache_manager.block_pool.cached_block_hash_to_block)
