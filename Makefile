@@ -246,7 +246,7 @@ test-model: $(MADE)/dev $(MADE)/package ## purge, drain and restarts against a m
 	@$(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py -k "not random_operations" $(ARGS)
 	@$(BIN)/python -m pytest --long-form -v -n 2 tests/mesh/tiers/test_cluster_model.py \
 		-k random_operations $(ARGS)
-	@$(BIN)/python -m pytest --long-form -q -n 2 tests/days/test_purged_traffic.py tests/sim/test_slots.py $(ARGS)
+	@$(BIN)/python -m pytest --long-form -q -n 2 tests/days/test_purged_traffic.py $(ARGS)
 
 test-steady: $(MADE)/dev $(MADE)/package ## full caches and rollouts against a plain LRU
 	@$(BIN)/python -m pytest --long-form -q -n 2 tests/steady $(ARGS)

@@ -9,7 +9,7 @@ import logging
 from collections import Counter
 from typing import Final, Literal
 
-Limit = Literal["clients", "fetches", "prompt_chunks", "announced_chunks", "resaves", "late_labels", "roster"]
+Limit = Literal["clients", "fetches", "prompt_chunks", "announced_chunks", "resaves"]
 
 _MESSAGES: Final[dict[Limit, str]] = {
     "clients": "this agent serves %d connections, and refuses more: run fewer clients, or a second agent on this host",
@@ -19,14 +19,6 @@ _MESSAGES: Final[dict[Limit, str]] = {
     "resaves": (
         "kvmesh has lost conversations that this engine still caches, and saves them again only up to %d %% of the "
         "computed tokens: give the agent more --memory than the engines of its host cache"
-    ),
-    "late_labels": (
-        "over %d labels wait for absent agents, so the oldest are dropped: if those agents return, `kvmesh purge "
-        "--label` needs --unattributed once. Declare the ones that will not with --gone or --gone-ephemeral"
-    ),
-    "roster": (
-        "over %d agents with disks are known, and all are kept, since a purge must reach them: declare those that "
-        "will not return with `kvmesh purge --gone` or --gone-ephemeral"
     ),
 }
 

@@ -208,6 +208,11 @@ class NodeSettings:
         return self.state_dir / f"{self.name}.peers"
 
     @property
+    def purges_file(self) -> Path:
+        """The node's copy of the purge log."""
+        return self.state_dir / f"{self.name}.purges"
+
+    @property
     def labels_file(self) -> Path:
         """The file that persists an agent's chunk labels, so that a purge still finds peers' copies after a restart."""
         return self.state_dir / f"{self.name}.provenance"

@@ -154,8 +154,8 @@ def _no_numa_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _no_peers_of_another_test(_state_folder: Path) -> None:
-    """Remove saved peer lists. A router would inherit an earlier test's agents, and a purge would wait for them."""
-    for file in _state_folder.glob("*.peers"):
+    """Remove saved peers and purges. A router would inherit an earlier test's agents, which a purge would name."""
+    for file in (*_state_folder.glob("*.peers"), *_state_folder.glob("*.purges")):
         file.unlink(missing_ok=True)
 
 

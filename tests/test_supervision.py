@@ -37,7 +37,8 @@ UNSUPERVISED = {
 }
 """Tasks and threads with a ``while`` loop that start without the supervisor."""
 TASKS = (
-    "node.agent:Agent.sweep", "kv_events.gpu_events:EngineEvents.run", "purge.roster:Roster.run",
+    "node.agent:Agent.sweep", "kv_events.gpu_events:EngineEvents.run", "purge.replication:LogReplication.run",
+    "purge.purger:NodePurger.apply", "purge.purger:NodePurger.erase",
     "migration.receiver.adopted_terms:AdoptedTerms.release_pins", "migration.sender.spill:Spiller.run",
     "sessions.listener:Listener._accept", "sessions.listener:Listener._watch_path",
     "web.overview:Overview.record_history", "router.process:RouterTasks._follow", "router.pool:EnginePool.watch",

@@ -186,6 +186,18 @@ TransportStats: TypeAlias = Counters
 """The public name of `Counters`."""
 
 
+class Reader(Protocol):
+    """The methods of a `Transport` that a fetch uses."""
+
+    def start(
+        self, address: str, wants: Sequence[Want], *, lease_s: float, landed: OnLandings, ended: OnReadEnded
+    ) -> CancelRead:
+        """See `Transport.start`."""
+
+    def backend(self, address: str) -> str:
+        """See `Transport.backend`."""
+
+
 class Transport(Protocol):
     """One node's end of the data plane."""
 

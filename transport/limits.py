@@ -12,7 +12,7 @@ MIB: Final = 1024 * KIB
 GIB: Final = 1024 * MIB
 
 # --- versions ------------------------------------------------------------------------------------------------------
-MESH_PROTOCOL_VERSION: Final = 3
+MESH_PROTOCOL_VERSION: Final = 4
 """The version of the protocol between nodes, on the mesh port. Both ends must have the same one."""
 
 # --- chunks --------------------------------------------------------------------------------------------------------

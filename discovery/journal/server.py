@@ -16,7 +16,7 @@ from kvmesh.discovery.events import NEVER, Action, Refuse, Reply
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import LONG_POLL_S, SLOW_POLL_S
-from kvmesh.discovery.messages import Answer, Entries, EntriesRequest, JournalRequest, LinksRequest, SlowEntriesRequest
+from kvmesh.discovery.messages import Answer, Entries, EntriesRequest, JournalRequest, SlowEntriesRequest
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import CALLS_SERVED_MAX, KEY_BYTES
 
@@ -62,10 +62,8 @@ class JournalServer:
         """When `tick` is due next."""
         return min(self._poll_ends.next_at(), self._gather_until)
 
-    def serve(self, token: int, message: JournalRequest | LinksRequest, now: float) -> list[Action]:
+    def serve(self, token: int, request: JournalRequest, now: float) -> list[Action]:
         """Answer a request, or hold it open as a long poll."""
-        request = message.request if isinstance(message, LinksRequest) else message
-        assert isinstance(request, JournalRequest)
         if self.publisher is None:
             return [Refuse(token, "this process has no journal")]
 

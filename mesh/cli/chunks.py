@@ -16,6 +16,7 @@ from kvmesh.cli.output import ERROR, counted, human_bytes, print_json, print_lin
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.settings import parse_duration
 from kvmesh.transport.errors import SettingsError
+from kvmesh.wording import listed
 
 if TYPE_CHECKING:
     from kvmesh.client.mesh import Mesh
@@ -177,22 +178,38 @@ def pin(
     """Protect chunks on the local node from eviction.
 
     With --keep, retention is limited to a fraction of the cache (the agent's --keep-share, half by default). Beyond
-    that, the least recently used chunks become evictable again. The exit code is 2 if fewer are retained than asked.
+    that, the least recently used chunks become evictable again. The exit code is 2 if fewer are retained than asked,
+    or if --label is new for chunks while a known disk is absent.
     """
     keep_s = None if keep is None else parse_duration(keep, flag="--keep")
 
     def do(mesh: Mesh, chain: list[bytes]) -> tuple[int, str]:
+        problem = _label_copies(mesh, chain, label) if label else ""
         held = mesh.pin(chain, keep_s=keep_s, label=label)
         if not (keep_s and held):
-            return held, ""
+            return held, problem
 
         kept = mesh.count_retained(chain)
         if kept == len(chain):
-            return held, ""
+            return held, problem
         why = "raise --keep-share, --memory or --disk" if kept < held else "the others are not on this node"
-        return kept, f"only {kept:,} of {counted(len(chain), 'chunk')} are retained: {why}"
+        shortfall = f"only {kept:,} of {counted(len(chain), 'chunk')} are retained: {why}"
+        return kept, "; ".join(filter(None, (shortfall, problem)))
 
     return chunks.change("pinned", do, shown="retained" if keep_s else "")
+
+
+def _label_copies(mesh: Mesh, chain: list[bytes], label: str) -> str:
+    """Give the label to all copies of the chunks. Returns a message if an absent disk may have some without it."""
+    from kvmesh.client.arguments import check_label
+    from kvmesh.protocol.blobs import pack_keys
+    from kvmesh.protocol.queries import LabelCopiesQuery
+
+    check_label(label)
+    absent = mesh._ask(LabelCopiesQuery(pack_keys(chain), label))["absent"]  # noqa: SLF001 - no public API
+    if not absent:
+        return ""
+    return f"copies on absent disks may lack the label ({listed(absent)}): repeat the command when they are back"
 
 
 def unpin(chunks: LocalChunks) -> int:

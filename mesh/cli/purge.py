@@ -31,12 +31,9 @@ COLUMNS = (
     Column("chunks", lambda node: human_count(node["chunks"]), number=True),
     Column("bytes", lambda node: human_bytes(node["bytes"]), number=True),
 )
-ENGINE_CACHES = (
-    "engines keep their own caches, and may store matches again.",
-    "Unless you have just emptied them, do so and repeat the purge:",
-    "  vLLM    restart it; or, if it runs with VLLM_SERVER_DEV_MODE=1:",
-    "          curl -f -X POST http://ENGINE/reset_prefix_cache",
-    "  SGLang  curl -f -X POST http://ENGINE/flush_cache",
+NOT_RECORDED = (
+    "no node has a --state-dir or a disk that outlives its container, so the purge is forgotten when all have stopped: "
+    "give one node a persistent --state-dir"
 )
 
 
@@ -60,19 +57,20 @@ def purge(
         bool,
         typer.Option(
             "--gone-ephemeral",
-            help="--gone for each --ephemeral-disks host that left in order over an hour ago, or is unseen for a day.",
+            help="--gone for each absent host with --ephemeral-disks.",
         ),
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be deleted.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
-    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for disks to be erased.")] = 3600,
+    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for the erasure.")] = 3600,
     cluster: ClusterFlags,
 ) -> int:
-    """Delete chunks on every node, and erase them from disk.
+    """Delete chunks on every node and in its engines, and erase their bytes.
 
     Select them with one of --model, --tenant, --salt, --label and --all. Pinned chunks and shared prefixes are deleted
-    too. The exit code is 0 only if every agent that a live node remembers has confirmed; docs/purge.md lists the
-    exceptions. Engines' own GPU caches are not reached.
+    too. The purge is recorded, and absent hosts follow it when they return. The exit code is 0 if all known hosts have
+    erased the matches, also if nothing matched. It is 1 if nothing matched and the name is a known tenant or salt that
+    another flag selects, and 2 if a host or an engine has yet to follow.
     """
     selector = _selector({"model": model, "tenant": tenant, "salt": salt, "label": label, "all": everything or None})
     if not (yes or dry_run) and (cluster.as_json or not sys.stdin.isatty()):
@@ -100,8 +98,8 @@ def purge(
         result = client.purge(**arguments, timeout_s=timeout)
 
     code = _show(result, selection, dry_run=False, as_json=cluster.as_json, may_be_typo=may_be_typo)
-    for line in ENGINE_CACHES:
-        print_note(line)
+    if not result["recorded"]:
+        print_note(NOT_RECORDED)
     return code
 
 
@@ -163,12 +161,14 @@ def _show(document: Document, selection: str, *, dry_run: bool, as_json: bool, m
         hint = "; check the spelling" if may_be_typo and document["complete"] else ""
         if hint and document["similar"]:
             hint += f": did you mean {' or '.join(map(repr, document['similar']))}?"
+        if document["other_flag"]:
+            hint = f", but that name is a known {document['other_flag']}: did you mean --{document['other_flag']}?"
         which = "other" if shared else "cached"
         print_note(f"no {which} chunk matches {selection}{hint}")
 
     if _waits_for_departed(document):
         hosts = counted(len(document["departed"]), "departed host")
-        remedy = "if their disks are gone for good, repeat the purge with --gone-ephemeral"
+        remedy = "they erase them if they return. If they are gone for good, pass --gone-ephemeral"
         print_note(printable(f"{hosts} may still have matches ({listed(document['departed'])}): {remedy}"))
 
     for node in _present(document):
@@ -178,4 +178,9 @@ def _show(document: Document, selection: str, *, dry_run: bool, as_json: bool, m
         if node["unattributed"]:
             chunks = counted(node["unattributed"], "chunk")
             print_note(printable(f"{node['name']} has {chunks} of unknown owner: --unattributed deletes them too"))
-    return 0 if document["complete"] else ERROR
+        for engine in node["engines"]:
+            print_note(printable(f"on {node['name']}, {engine}"))
+
+    if not document["complete"]:
+        return ERROR
+    return 1 if document["other_flag"] else 0

@@ -1,7 +1,7 @@
 """Divides a folder on a shared file system between agents: ``--disk /mnt/shared/{slot}:SIZE``.
 
 A slot is a numbered subfolder, and an ordinary disk. An agent takes its own slot, or else the free one that was used
-last, or else a new one. `kvmesh.purge.slot_census` keeps purges true when slots change hands. All calls block.
+last, or else a new one. All calls block.
 """
 
 from __future__ import annotations

@@ -21,8 +21,6 @@ from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.engine_report import PurgeProgress
 from kvmesh.protocol.queries.purge_log import (
-    BEHIND_MAX,
-    EVERYTHING,
     KEPT_MAX,
     Tombstone,
     TombstonesAnswer,
@@ -109,8 +107,6 @@ class PurgeFollower:
         self._versions.update((tombstone.id, version) for version, tombstone in listed)
 
         if new and (self._epoch or has_cached):
-            if len(new) > BEHIND_MAX:
-                new = [msgspec.structs.replace(EVERYTHING, id=new[0].id)]
             self.unfenced += tuple(new)
             self.undropped += tuple(new)
 

@@ -12,7 +12,7 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from kvmesh.discovery.limits import WIRE_WARNING_INTERVAL_S
 from kvmesh.disk import OWN_DISK
@@ -23,7 +23,7 @@ from kvmesh.protocol.reasons import Reason
 from kvmesh.protocol.responses.agent_stats import ReadStats
 from kvmesh.store.arena import Arena
 from kvmesh.store.store import Store
-from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEnded, Outcome, Want
+from kvmesh.transport.interface import Landing, Outcome, Reader, Want
 from kvmesh.transport.limits import READ_GRACE_S
 from kvmesh.transport.throttle import Throttle
 
@@ -31,18 +31,6 @@ READS_CLOSE_S: Final = 5.0
 """How long shutdown waits for the remaining reads to stop writing to the arena."""
 
 log = logging.getLogger(__name__)
-
-
-class Reader(Protocol):
-    """The methods of a `Transport` that a fetch uses."""
-
-    def start(
-        self, address: str, wants: Sequence[Want], *, lease_s: float, landed: OnLandings, ended: OnReadEnded
-    ) -> CancelRead:
-        """See `Transport.start`."""
-
-    def backend(self, address: str) -> str:
-        """See `Transport.backend`."""
 
 
 class ReadRegistry:
@@ -87,6 +75,11 @@ class ReadRegistry:
             "quarantined_bytes": sum(read.owed_bytes for read in self._open if read.is_over),
             "paths": self.rates.document(self.clock()),
         }
+
+    def watch_open(self) -> Callable[[], bool]:
+        """A function that tells whether the reads from peers that are open now will store no further chunk."""
+        reads = [read for read in self._open if not read.is_from_disk]
+        return lambda: all(read.is_over for read in reads)
 
     def opened(self, read: HolderRead) -> None:
         """Register a read that has started."""

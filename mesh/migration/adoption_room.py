@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from kvmesh.protocol.queries import SECONDS_MAX, AdoptQuery, BoundedAdoptQuery
+from kvmesh.protocol.queries import SECONDS_MAX, AdoptQuery
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.quotas import Tenant
@@ -36,7 +36,7 @@ def fitting_chunks(
     offered_keys = {offered.key for offered in offer.chunks}
     others = (chunk for chunk in order.victims(offer.parent) if chunk.key not in offered_keys)
     candidates = _with_gains(others, offer.chunk_bytes)
-    bound_s = idle_bound_s(offer)
+    bound_s = offer.evicts_idle_s
 
     room_bytes = store.extents.usable_bytes(offer.chunk_bytes) - pending_bytes
     added_bytes = 0
@@ -71,11 +71,6 @@ def fitting_chunks(
             if order.quotas is not None:
                 freed_bytes[order.quotas.owners[victim]] += page_aligned(victim.size_bytes)
     return Fit(len(offer.chunks), victims)
-
-
-def idle_bound_s(offer: AdoptQuery) -> float:
-    """How long a chunk must have been idle for `offer` to evict it."""
-    return offer.evicts_idle_s if isinstance(offer, BoundedAdoptQuery) else 0.0
 
 
 def next_victims(store: Store, count: int, chunk_bytes: int) -> list[Chunk]:

@@ -8,7 +8,7 @@ queries. A purge does not use them: see `kvmesh.store.label_table`. Runs on the 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
@@ -82,10 +82,12 @@ class DisplayNames:
         """The most recently set labels, at most `LISTED_MAX`."""
         return set(islice(dict.fromkeys(label for label, _ in reversed(self._labels.values())), LISTED_MAX))
 
-    def forget(self, label: str | None) -> None:
-        """Stop showing `label`, or all labels if it is None."""
-        for key in [key for key, (shown, _) in self._labels.items() if label is None or shown == label]:
+    def forget(self, is_purged: Callable[[bytes, str], bool]) -> bool:
+        """Stop showing a chunk's label if `is_purged(key, label)`. Returns whether there was any."""
+        purged = [key for key, (label, _) in self._labels.items() if is_purged(key, label)]
+        for key in purged:
             del self._labels[key]
+        return bool(purged)
 
     def of_prompt(self, chain: Sequence[bytes]) -> str:
         """The label of a prompt's longest labelled prefix, wherever its chunks are stored; empty if none."""

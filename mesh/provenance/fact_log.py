@@ -1,4 +1,4 @@
-"""The file of a node's provenance: a header, then one JSON line for each fact. docs/disk-format.md describes it.
+"""A file of provenance or of purges: a header, then one JSON line for each fact. docs/disk-format.md describes both.
 
 Facts are appended, and the file is replaced when it has grown or a label is forgotten. A torn last line is ignored.
 Each write is synced. On a disk, a namespace is thus saved before the records of its chunks, which use the same thread.
@@ -14,7 +14,7 @@ import io
 import itertools
 import logging
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final
@@ -26,26 +26,39 @@ from kvmesh.disk.holder import Claim
 from kvmesh.transport.file_status import exists
 
 HEADS: Final = {version: b'{"format": "kvmesh provenance", "version": %d}\n' % version for version in (1, 2)}
-HEAD: Final = HEADS[2]
 
 log = logging.getLogger(__name__)
 
 
 class FactLog:
-    """One provenance file. Its I/O runs on `threads` (its disk's thread pool), or else on the default executor.
+    """One such file. Its I/O runs on `threads` (its disk's thread pool), or else on the default executor.
 
     `claim`: that of its disk. Nothing is written once another agent has opened the disk.
+    `heads`: the headers of the format, by version. The last one is written.
     """
 
-    def __init__(self, path: Path, threads: Executor | None = None, claim: Claim | None = None) -> None:
+    def __init__(
+        self,
+        path: Path,
+        threads: Executor | None = None,
+        claim: Claim | None = None,
+        *,
+        heads: Mapping[int, bytes] = HEADS,
+    ) -> None:
         self.path = path
         self.has_failed = False
         """A write failed, so the file may lack records, or still contain some that should have been removed."""
         self._threads = threads
         self._claim = claim
+        self._heads = heads
         self._facts: list[Iterable[object]] = []
         self._replaces = False
         self.saving: asyncio.Task[None] | None = None
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether another agent is known to have opened the disk."""
+        return self._claim is not None and self._claim.taken_by is not None
 
     async def read(self) -> tuple[int, Iterable[bytes]]:
         """The file's format version and lines. The version is 0 if the file is missing or unreadable."""
@@ -53,10 +66,10 @@ class FactLog:
             text = await asyncio.get_running_loop().run_in_executor(self._threads, self._read)
         except OSError as error:
             if not isinstance(error, FileNotFoundError):
-                log.warning("cannot read %s (%s): a purge may find chunks of unknown owner", self.path, error.strerror)
+                log.warning("cannot read %s (%s): purges may miss what it has", self.path, error.strerror)
             return 0, []
 
-        version = next((version for version, head in HEADS.items() if text.startswith(head)), 0)
+        version = next((version for version, head in self._heads.items() if text.startswith(head)), 0)
         if not version:
             return 0, []
         return version, itertools.islice(io.BytesIO(text), 1, None)
@@ -90,10 +103,10 @@ class FactLog:
             self.saving = None
 
     def _read(self) -> bytes:
-        if self._threads is not None and not self._is_taken():  # so no other process is replacing the file
+        if self._claim is not None and not self._is_taken():  # so no other process is replacing the file
             self._remove_temporary_files()
 
-        with open(os.open(self.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        with open(self.path, "rb", opener=_open_plain) as file:
             return file.read()
 
     def _remove_temporary_files(self) -> None:
@@ -117,10 +130,15 @@ class FactLog:
 
         if replaces or not exists(self.path):
             self.path.parent.mkdir(0o700, parents=self._threads is None, exist_ok=True)
-            replace_private(self.path, HEAD + text)
+            replace_private(self.path, self._heads[max(self._heads)] + text)
             return
 
-        with open(os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK), "wb") as file:
+        with open(self.path, "ab", opener=_open_plain) as file:
             file.write(text)
             file.flush()
             os.fdatasync(file.fileno())
+
+
+def _open_plain(path: str, flags: int) -> int:
+    """An opener that creates no file, follows no link, and does not wait for a pipe."""
+    return os.open(path, flags & ~os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK)

@@ -1,1 +1,1 @@
-"""Deletes the chunks that match a purge, and tracks which agents a purge must reach."""
+"""Records purges, passes them on, and deletes the chunks that they cover. `log` has the rules."""

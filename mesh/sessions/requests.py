@@ -16,6 +16,7 @@ from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import Namespace, part_key
 from kvmesh.keys.request_chain import repeated_chunks
 from kvmesh.protocol.blobs import check_keys
+from kvmesh.protocol.engine_report import read_report
 from kvmesh.protocol.messages import LoadReport, PromptReport, RequestReport
 from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss, MissReasons
@@ -102,6 +103,10 @@ def record_load(context: AgentContext, engine: ProcessId, report: LoadReport) ->
         namespaces=report.namespaces,
         report=report.report,
     )
+
+    decoded = read_report(report.report) if report.report else None
+    if decoded and decoded.purges and decoded.purges.epoch == context.epoch and not decoded.is_starting:
+        context.local.purger.note_engine(decoded.purges.fenced)
 
 
 def remember_prompt(context: AgentContext, engine: ProcessId, report: PromptReport) -> None:

@@ -30,9 +30,11 @@ class StoreSource:
         inspector: Inspector,
         bring: Callable[[Sequence[bytes]], asyncio.Future[Any] | None],
         on_lend: Callable[[bytes], None],
+        may_lend: Callable[[Chunk], bool],
     ) -> None:
         """Must be called on the agent's event loop."""
         self._on_lend = on_lend
+        self._may_lend = may_lend
         self.bring = bring
         self._store = store
         self._arena = arena
@@ -51,6 +53,10 @@ class StoreSource:
         chunk = self._store.lease(self, key, time.monotonic())
         if chunk is None:
             return None
+        if not self._may_lend(chunk):
+            self._store.release(self, chunk)
+            return None
+
         self._on_lend(key)
         return StoreLoan(self, chunk, self._arena.view(chunk.offset, chunk.size_bytes))
 

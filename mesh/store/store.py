@@ -25,6 +25,7 @@ touches the bytes. Runs on the agent's event loop.
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Final
@@ -96,6 +97,8 @@ class Store:
         """A draining store refuses the puts of clients."""
         self.space_bytes: dict[bytes, int] = {}
         """The bytes of the held chunks, by namespace."""
+        self.is_withheld: Callable[[Chunk], bool] | None = None
+        """Set during a purge. Nobody gets a lease of the chunks for which it is true."""
         self.before_eviction = before_eviction
         """Called with a victim, while it still has its retention, and with the key of the chunk that needs its room."""
 
@@ -280,7 +283,7 @@ class Store:
         if self.retention.expiring:
             self.retention.expire([key], now)
         chunk = self._chunks.get(key)
-        if chunk is None or owner not in self._owners:
+        if chunk is None or owner not in self._owners or (self.is_withheld is not None and self.is_withheld(chunk)):
             return None
 
         leases = self._settle_leases(owner)
@@ -303,6 +306,8 @@ class Store:
             self.retention.expire(chain, now)
 
         leased = [chunk for chunk in map(self._chunks.get, chain) if chunk is not None]
+        if self.is_withheld is not None:
+            leased = list(itertools.filterfalse(self.is_withheld, leased))
         for chunk in leased:
             chunk.leases += 1
             chunk.reads += 1

@@ -25,8 +25,8 @@ BOUNDS = (
           "a chunk of any age may be missed", "older totals are thinned out, which overstates distances"),
     Bound("ChunkIndex._equal", "kvmesh.discovery.journal.index._EQUAL_MAX", 1,
           "it only saves memory, and does not count its rows' users", BEGINS_ANEW),
-    Bound("KnownAgents.by_name", "kvmesh.provenance.known_agents.AGENTS_MAX", 6,
-          "a node that was away may still expect an agent that was declared gone", "the oldest gone agent goes"),
+    Bound("PurgeLog.custodies", "kvmesh.purge.log.GONE_KEPT_MAX", 6,
+          "a node that was away may still expect a disk that was declared gone", "the oldest gone disk goes"),
     Bound("AgentLoads._is_on_this_host", "kvmesh.routing.loads.AGENTS_KEPT_MAX", 8,
           "an address is warned of once", OLDEST_GOES),
     # Agents.

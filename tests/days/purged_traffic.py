@@ -1,7 +1,7 @@
 """A seeded history of requests, pauses, restarts and purges, on real agents and both real connectors.
 
 After a purge has succeeded, no agent may have a page that was saved for a matching request. The pages themselves tell
-for whom that was (`stamping_engines`). tests/sim/purge_history.py has the faults of membership instead.
+for whom that was (`stamping_engines`). tests/mesh/tiers/cluster_model.py has the faults of membership instead.
 """
 
 import string

@@ -11,7 +11,6 @@ from kvmesh.discovery.core import Core
 from kvmesh.discovery.events import CallAnswered, Notify, SendCall
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.membership import HeadReceived, MemberFailed
-from kvmesh.discovery.messages import LinksRequest
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 from tests.discovery.support import SIZE, SPACE, key
 
@@ -56,7 +55,7 @@ class Nodes:
         while waiting:
             action = waiting.pop(0)
             if isinstance(action, SendCall):
-                asked = action.message.request if isinstance(action.message, LinksRequest) else action.message
+                asked = action.message
                 answer = self.publishers[action.tag.owner].answer(asked, self.now)
                 if answer is None:
                     self.held_questions.append(action)

@@ -125,6 +125,12 @@ def main():
         for name in ("tensor", "zeros", "empty"):
             setattr(torch, name, without_pinning(getattr(torch, name)))
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # by default SGLang requires 10 GiB of RAM to stay free
+    if "--disaggregation-transfer-backend=fake" in sys.argv:
+        # A request that names this host needs no prefill server. SGLang's own is a public address.
+        importlib.import_module("sglang.srt.disaggregation.decode")
+        for name, module in list(sys.modules.items()):
+            if name.startswith("sglang.") and "FAKE_BOOTSTRAP_HOST" in vars(module):
+                module.FAKE_BOOTSTRAP_HOST = "127.0.0.1"
 
     # A spawned process, as SGLang starts them, loads the plugins anew.
     os.register_at_fork(after_in_child=lambda: setattr(plugins, "_plugins_loaded", False))

@@ -20,7 +20,7 @@ def has_followed(mesh):
     return all(fenced == dropped for _, fenced, dropped in progress)
 
 
-def check_engine_follows_purge(server, mesh, *, ranks=1, saves_again=True):
+def check_engine_follows_purge(server, mesh, *, ranks=1):
     """Two customers send a prompt of `PAGES` pages. Then the first one is purged, and sends it again.
 
     `ranks`: how many save a part of each page.
@@ -50,8 +50,7 @@ def check_engine_follows_purge(server, mesh, *, ranks=1, saves_again=True):
     again = ask(leaves)
     assert (again.cached, again.tokens) == (0, first.tokens)
     assert ask(stays).cached == PAGES * PAGE
-    if saves_again:
-        wait_until(lambda: stored(mesh) == 2 * chunks, 60, "what was computed anew is saved")
+    wait_until(lambda: stored(mesh) == 2 * chunks, 60, "what was computed anew is saved")
 
     assert mesh.models() == spaces
     server.flush()  # it gets its own response

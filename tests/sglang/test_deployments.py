@@ -112,7 +112,7 @@ def test_cache_loading_and_routing_work_in_each_deployment_mode(case, tmp_path, 
                     assert min(same, on_gpu) >= 7
 
             ranks = 2 if case in ("tp", "pp") else 1
-            check_engine_follows_purge(server, agent.mesh, ranks=ranks, saves_again=case != "buffer_only")
+            check_engine_follows_purge(server, agent.mesh, ranks=ranks)
 
             if case != "rust":
                 server.call("/pause_generation", mode="in_place")

@@ -9,7 +9,7 @@ from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.core import Core
 from kvmesh.discovery.journal.pacing import POLLS_PER_S, SMALL_SNAPSHOT_COPIES, SNAPSHOTS_READ_MAX
 from kvmesh.discovery.limits import SLOW_POLL_S
-from kvmesh.discovery.messages import EntriesRequest, LinksRequest, SnapshotRequest, decode_request
+from kvmesh.discovery.messages import EntriesRequest, SnapshotRequest, decode_request
 from tests.discovery.support import SIZE, SPACE
 from tests.sim.event_queue import EventQueue
 from tests.sim.kinds import gossip_kind
@@ -32,8 +32,7 @@ class ViewedCluster:
 
         def watched(source, target, call, data):
             message = decode_request(data)
-            asked = message.request if isinstance(message, LinksRequest) else message
-            self.asked.append((self.clock.now, target, asked))
+            self.asked.append((self.clock.now, target, message))
             request(source, target, call, data)
 
         self.network.request = watched

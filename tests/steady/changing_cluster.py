@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 
+from tests.mesh.tiers.support import held_keys
 from tests.steady.hosts import DISK_MEMORIES, EngineHost, have_equal_indexes
 
 VOLUME_MEMORIES = 12 * DISK_MEMORIES
@@ -62,7 +63,7 @@ class ChangingCluster:
         """The keys of the chunks that the cluster has, in any tier."""
         names = [only.name] if only else self._running.keys() - {without and without.name}
         tiers = [self._running[name].held for name in names]
-        return self._agents.do(lambda: {chunk.key for held in tiers for chunk in held.copies() if held.get(chunk.key)})
+        return self._agents.do(lambda: set().union(*map(held_keys, tiers)))
 
     def expiries(self):
         """When the chunks that have a TTL, such as tails, expire."""

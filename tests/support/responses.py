@@ -1,6 +1,5 @@
 """Complete responses of a node, for tests that set only the fields that they are about."""
 
-from kvmesh.protocol.queries.member_meta import TAGS_FOR_0_7
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 
 
@@ -9,7 +8,7 @@ def member_row(name, *, meta=None, **fields):
         "name": name, "role": "agent", "cache_node": False, "state": "alive", "version": None,
         "protocol": MESH_PROTOCOL_VERSION, "address": f"{name}:7950", "epoch": 1, "seq": 0, "chunks": 0, "bytes": 0,
         "rtt_s": None, "backend": None, "bytes_per_s": None, "head_age_s": None, "up_s": None, "gossip_address": None,
-        "incarnation": 0, "public_key": None, "meta": TAGS_FOR_0_7 | (meta or {}), **fields,
+        "incarnation": 0, "public_key": None, "meta": meta or {}, **fields,
     }  # fmt: skip
 
 

@@ -21,14 +21,13 @@ import msgspec
 from kvmesh.discovery import Identity, Journal
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import LONG_POLL_S
-from kvmesh.discovery.messages import Leave, LeaveAck, LinksRequest, MeshPing, MeshPong, decode_request
+from kvmesh.discovery.messages import Leave, LeaveAck, MeshPing, MeshPong, decode_request
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
 from kvmesh.node.controller import open_controller
 from kvmesh.node.process import MeshProcess
 from kvmesh.protocol import queries
-from kvmesh.protocol.queries.member_meta import TAGS_FOR_0_7
 from kvmesh.protocol.reasons import Reason
 from kvmesh.queries.misses import Miss
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, GetRecord, NodeUsage, Usage
@@ -77,13 +76,12 @@ class StubAgent:
 
         message = decode_request(request[1:])
         if isinstance(message, MeshPing):
-            identity = Identity(self.name, "agent", 1, self.address, meta=TAGS_FOR_0_7)
+            identity = Identity(self.name, "agent", 1, self.address)
             return encode(MeshPong(identity, self.journal.head.to_bytes(), []))
         if isinstance(message, Leave):
             return encode(LeaveAck())
 
-        asked = message.request if isinstance(message, LinksRequest) else message
-        response = self._publisher.answer(asked, time.monotonic())
+        response = self._publisher.answer(message, time.monotonic())
         if response is None:
             await asyncio.sleep(LONG_POLL_S)
             response = self._publisher.nothing_new()

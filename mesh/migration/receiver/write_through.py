@@ -19,7 +19,7 @@ from typing import Final
 
 from kvmesh.disk.disk import Disk
 from kvmesh.disk.tier import DiskTier
-from kvmesh.migration.adoption_room import Fit, coldest_idle_s, fitting_chunks, idle_bound_s, next_victims
+from kvmesh.migration.adoption_room import Fit, coldest_idle_s, fitting_chunks, next_victims
 from kvmesh.protocol.queries import AdoptQuery
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
@@ -71,7 +71,7 @@ class WriteThrough:
 
             count = min(fit.chunks, max(1, int(MEMORY_SHARE_MAX * self._store.room_bytes()) // extent_bytes))
             new_chunks = sum(self._held.get(chunk.key) is None for chunk in offer.chunks[:count])
-            await self._save_victims(new_chunks, extent_bytes, idle_bound_s(offer), on_saving)
+            await self._save_victims(new_chunks, extent_bytes, offer.evicts_idle_s, on_saving)
 
         fit = self._fit(offer, now)
         return Fit(min(count, fit.chunks), fit.victims, fit.is_full and fit.chunks <= count)

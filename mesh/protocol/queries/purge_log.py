@@ -12,8 +12,6 @@ from kvmesh.protocol.queries.base import Query
 
 KEPT_MAX: Final = 8192
 """How many tombstones a log keeps."""
-BEHIND_MAX: Final = KEPT_MAX // 2
-"""A store that lacks more tombstones may lack dropped ones too, so it is emptied."""
 
 Selector = Literal["model", "tenant", "salt", "label", "all"]
 ServedModel = tuple[str, str, str]
@@ -50,8 +48,8 @@ class Custody(msgspec.Struct, frozen=True, tag="custody", omit_defaults=True, gc
     id: Name
     """A disk's random id, or for a memory the agent's name."""
     agent: Name
-    turn: int
-    """How often the disk was opened. For a memory: the agent's epoch."""
+    turn: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+    """The agent's epoch, or more: it rises each time that a disk is opened."""
     slot: Name = ""
     """The disk's folder, if that is a slot on a shared file system."""
     is_ephemeral: bool = False
@@ -59,7 +57,11 @@ class Custody(msgspec.Struct, frozen=True, tag="custody", omit_defaults=True, gc
 
     def supersedes(self, other: Custody | None) -> bool:
         """Whether this record is newer than `other`, which has the same id."""
-        return other is None or (self.turn, self.is_gone, self.agent) > (other.turn, other.is_gone, other.agent)
+        return other is None or _order(self) > _order(other)
+
+
+def _order(custody: Custody) -> tuple[int, bool, str, str, bool]:
+    return custody.turn, custody.is_gone, custody.agent, custody.slot, custody.is_ephemeral
 
 
 LogEntry = Tombstone | Custody
@@ -85,6 +87,8 @@ def is_of(served: ServedModel, model: str, revision: str) -> bool:
 class PurgeLogQuery(Query, frozen=True, tag="purge_log"):
     """Entries that the receiver may lack. It serves nothing that they cover from its response on."""
 
+    node: str
+    """The sender."""
     entries: list[LogEntry]
     digest: int
     """Of the sender's whole log."""

@@ -27,7 +27,7 @@ import msgspec
 import kvmesh.web.api
 import kvmesh.web.dynamo.selection  # noqa: F401 - agents import these late, and a guided run must see them imported
 from kvmesh import discovery
-from kvmesh.discovery.messages import JournalRequest, LinksRequest
+from kvmesh.discovery.messages import JournalRequest
 from kvmesh.keys.descriptions import describe, namespace_to_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.kv_events.gpu_cache import AllBlocksCleared, BlockRemoved, BlockStored, EngineCache
@@ -64,7 +64,13 @@ KNOWN = {
     "checkpoints": [None, []],
     "buckets": [b"\0", b"\1\2"],
 }
-LASTING_QUERIES = (queries.DrainQuery, queries.PurgeQuery)
+LASTING_QUERIES = (
+    queries.DrainQuery,
+    queries.PurgeQuery,
+    queries.PurgeStepQuery,
+    queries.PurgeLogQuery,
+    queries.CensusQuery,
+)
 """They would leave the agents without chunks for the rest of the run."""
 MEMBER_QUERIES = [kind for kind in typing.get_args(queries.ClusterQuery) if kind not in LASTING_QUERIES]
 LONG_POLL_S = 0.02
@@ -122,7 +128,7 @@ class Nodes:
 
     def member_call(self, choices: Choices) -> str:
         if choices.one_in(4):
-            request = typed(choices, JournalRequest | LinksRequest, KNOWN | {"epoch": [self._node.epoch]})
+            request = typed(choices, JournalRequest, KNOWN | {"epoch": [self._node.epoch]})
             data = discovery.CALL_PREFIX + encode(request)
         else:
             data = CALL_PREFIX + msgspec.msgpack.encode(typed(choices, choices.of(MEMBER_QUERIES), KNOWN))

@@ -17,7 +17,6 @@ from benchmarks.storage.large_disk import LABEL, PAGE, write_disk
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.disk.threads import DiskThreads
 from kvmesh.migration.sender import drain, drain_plan
-from kvmesh.protocol.queries import PurgeQuery
 from kvmesh.purge import purger
 from kvmesh.store import retention
 from kvmesh.store.eviction import Eviction
@@ -25,7 +24,6 @@ from kvmesh.store.quotas import TenantOrders
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from kvmesh.store.victim_search import VictimSearch
-from kvmesh.tiers.held_chunks import HeldChunks
 
 pytestmark = pytest.mark.slow  # thousands of chunks
 CHUNKS = 8000
@@ -102,33 +100,22 @@ def test_metadata_of_a_chunk_on_disk_takes_at_most_800_bytes_of_memory(agents, s
 def test_incremental_purge_scans_each_chunk_once(agents, start, monkeypatch, selection):
     agent = start()
     scanned, disk_calls = [], []
-    candidates, submit = purger.NodePurger._candidates, DiskThreads.submit
+    candidates, submit = purger._candidates, DiskThreads.submit
 
     def counted(*arguments):
-        scanned.append(len(chunks := candidates(*arguments)))
-        return chunks
+        lists = candidates(*arguments)
+        scanned.extend(len(chunks) for chunks, _ in lists)
+        return lists
 
-    monkeypatch.setattr(purger, "DELETE_S", 0.0)
-    monkeypatch.setattr("kvmesh.client.purge.CHAIN_CHUNKS_MAX", 1000)
-    monkeypatch.setattr(purger.NodePurger, "_candidates", counted)
+    for module in ("coordinator", "agent_steps"):
+        monkeypatch.setattr(f"kvmesh.purge.{module}.CHAIN_CHUNKS_MAX", 1000)
+    monkeypatch.setattr(purger, "_candidates", counted)
     monkeypatch.setattr(DiskThreads, "submit", lambda *arguments: disk_calls.append(1) or submit(*arguments))
 
     done = agents.mesh("a").purge(**selection)
     assert (done["complete"], done["chunks"], len(agent.journal.holdings)) == (True, CHUNKS, 0)
     assert sum(scanned) == CHUNKS
     assert len(disk_calls) < CHUNKS / 20
-
-
-@pytest.mark.long
-def test_new_purge_does_not_reuse_stale_scan_of_an_abandoned_purge(agents, start, monkeypatch):
-    agent, mesh = start(), agents.mesh("a")
-    monkeypatch.setattr(purger, "DELETE_S", 0.0)
-    with monkeypatch.context() as patch:
-        patch.setattr(HeldChunks, "copies", lambda held, real=HeldChunks.copies: real(held)[:1000])
-        assert mesh._ask(PurgeQuery("all", "", node="a", step="delete"))["is_busy"]
-
-    assert mesh.purge(all=True)["complete"]
-    assert not agent.journal.holdings
 
 
 class Uncounted(dict):

@@ -38,7 +38,7 @@ def start(agents, folder, name, *join):
     node = Node(agents, folder, name, disks=(f"{folder}/{{slot}}:1MiB",), join=join)
     node.wait_loaded()
     agents.wait_alive(node.agent, *join)
-    agents.wait_for(lambda: not node.agent.disk.opening and node.agent.network.roster.is_complete)
+    agents.wait_for(lambda: not node.agent.disk.opening)
     return node
 
 
@@ -103,10 +103,11 @@ def test_new_agent_takes_over_the_cache_and_confirms_purges_in_place_of_the_old(
     assert new.mesh.purge(all=True)["complete"]
 
 
-def test_idle_slot_fails_a_purge_until_it_is_removed_and_its_agent_is_declared_gone(agents, folder):
+def test_purge_names_an_idle_slot_until_its_agent_is_declared_gone(agents, folder):
     a = start(agents, folder, "a")
     b = start(agents, folder, "b", "a")
     b.fill(prompts(1))
+    agents.wait_for(lambda: len(a.agent.node.purges.log.custodies) == 2)
     a.stop()
     b.stop()
     for state in agents.directory.glob("?.p*"):  # all that the fleet knows
@@ -115,10 +116,7 @@ def test_idle_slot_fails_a_purge_until_it_is_removed_and_its_agent_is_declared_g
     a = start(agents, folder, "a")
     for dry_run in (True, False):
         [problem] = problems_of(a.mesh.purge(all=True, dry_run=dry_run)).values()
-        assert problem.endswith(f"remove {folder}/1 and repeat it with --gone b")
-
-    result = a.mesh.purge(all=True, gone=["b"])
-    assert (result["complete"], list(problems_of(result))) == (False, [f"{folder}/1"])
+        assert problem.endswith(f"remove {folder}/1, and pass --gone b")
 
     shutil.rmtree(folder / "1")
     assert a.mesh.purge(all=True, gone=["b"])["complete"]
@@ -136,7 +134,7 @@ def test_purge_succeeds_beside_an_agent_that_has_lost_its_slot(agents, folder):
     b.mesh.keep(chain, None, label="x")
     result = a.mesh.purge(label="x")
 
-    assert (result["complete"], result["confirmed"], result["chunks"]) == (True, ["a", "b"], PROMPT)
+    assert (result["complete"], result["confirmed"], result["chunks"]) == (True, ["a", "b"], 2 * PROMPT)
     assert not any((folder / "0/kvmesh/data").read_bytes())
 
 

@@ -6,13 +6,12 @@ from dataclasses import replace
 import pytest
 
 from kvmesh.migration.receiver import adoption
-from kvmesh.protocol.queries import PurgeQuery
 from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.settings import AgentSettings
 from kvmesh.store.spill import Spill
 from kvmesh.transport.errors import SettingsError
 from kvmesh.web.metrics import exposition_text
-from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.mesh.tiers.support import SPACE, Node, before_step, chain
 from tests.support import content
 
 ACME = replace(SPACE, tenant="acme")
@@ -164,18 +163,16 @@ def test_purge_finds_a_labelled_prompt_that_is_spilled_between_its_queries(agent
     mesh = AgentWithCacheNode(agents, "0-asked-first")
     mesh.a.agent.spiller._skipped_until[mesh.cache.name] = float("inf")
     mesh.a.put(keys := chain(99), label="x")
-    client, moved = agents.mesh("a"), []
-    ask = client._ask
+    moved = []
 
-    def ask_after_a_spill(query):
-        if isinstance(query, PurgeQuery) and query.node == "a" and not moved:
+    def spill():
+        if not moved:
             mesh.a.agent.spiller._skipped_until.clear()
             moved.append(mesh.put(range(8)))
             assert (mesh.a.count(keys), mesh.cache.count(keys)) == (0, 4)
-        return ask(query)
 
-    client._ask = ask_after_a_spill
-    assert (client.purge(label="x")["complete"], mesh.cache.count(keys)) == (True, 0)
+    with before_step("find", "a", spill):
+        assert (agents.mesh("a").purge(label="x")["complete"], mesh.cache.count(keys)) == (True, 0)
 
 
 def test_cache_node_can_purge_by_served_model_name_after_the_engines_have_left(agents):

@@ -141,18 +141,10 @@ def test_drain_moves_all_labels_of_a_shared_prefix(agents):
     for number in range(40):
         put(a, keys, label=f"customer {number}")
     a.mesh.drain()
-    agents.do(lambda: b.agent.held.provenance.late.forget(None))
     a.stop()
     agents.wait_for(lambda: "a" not in b.agent.node.discovery.agents())
     done = [b.mesh.purge(label=label) for label in ("a stranger", "customer 0")]
     assert [(report["complete"], report["chunks"]) for report in done] == [(True, 0), (True, 4)]
-
-
-def test_drain_moves_labels_of_chunks_that_the_node_lacks(agents):
-    a, b = nodes(agents, a=16, b=16)
-    a.mesh.keep(chain(1), None, label="x")
-    a.mesh.drain()
-    assert list(b.agent.held.provenance.late.by_label["x"]) == chain(1)
 
 
 @pytest.mark.parametrize("disks", [(), (16,)], ids=["memory", "disk"])
@@ -255,13 +247,15 @@ def test_chunk_evicted_during_a_drain_before_it_is_sent_is_reported_as_lost(agen
     a, _ = nodes(agents, a=4, b=32)
     keys, store = put(a, chain(1)), a.agent.store
 
-    async def meanwhile(_drain):
+    async def meanwhile(*arguments, real=drain.Drain._send, **terms):
+        monkeypatch.undo()
         if is_deleted:
             a.agent.held.delete(keys[-1:])
         store.add_owner("a read from disk")
         assert store.reserve_copy("a read from disk", b"k" * 32, SPACE.id_bytes, SPACE.chunk_bytes) >= 0
         store.drop_owner("a read from disk")
+        await real(*arguments, **terms)
 
-    monkeypatch.setattr(drain.Drain, "_hand_over_late_labels", meanwhile)
+    monkeypatch.setattr(drain.Drain, "_send", meanwhile)
     document = a.mesh.drain()
     assert (document["nodes"][0]["chunks"], document["lost"]["chunks"]) == (3, lost)

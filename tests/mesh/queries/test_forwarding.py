@@ -2,32 +2,22 @@
 
 from dataclasses import replace
 
-import pytest
-
 from kvmesh.fetch import directory
 from kvmesh.protocol.blobs import pack_keys
-from kvmesh.protocol.queries import LocateQuery, PurgeQuery, RosterQuery
+from kvmesh.protocol.queries import LocateQuery
 from kvmesh.transport.memory import MemoryTransport
 from tests.mesh.tiers.support import chain
 
 
-@pytest.mark.parametrize(
-    ("role", "query"),
-    [
-        ("agent", RosterQuery("former")),
-        ("agent", PurgeQuery("label", "x", node="former")),
-        ("controller", LocateQuery(pack_keys(chain(0)))),
-    ],
-)
-def test_node_never_forwards_a_query_to_its_own_address(agents, monkeypatch, role, query):
+def test_node_never_forwards_a_query_to_its_own_address(agents, monkeypatch):
     discovery = agents.start("a").node.discovery
     [own] = agents.do(discovery.members)
-    former, served, answer = replace(own, name="former", role=role, state="suspect"), [], MemoryTransport.answer
+    former, served, answer = replace(own, name="former", role="controller", state="suspect"), [], MemoryTransport.answer
     monkeypatch.setattr(discovery, "members", lambda: [own, former])
     monkeypatch.setattr(discovery, "member", lambda _: former)
     monkeypatch.setattr(discovery, "reach", lambda _: (former.address, None))
     monkeypatch.setattr(directory.Directory, "is_short", True)
     monkeypatch.setattr(MemoryTransport, "answer", lambda *call: served.append(call) or answer(*call))
-    document = agents.mesh("a")._ask(query)
+    document = agents.mesh("a")._ask(LocateQuery(pack_keys(chain(0))))
     assert len(served) == 0
-    assert document == {} if role == "agent" else document["holders"] == []
+    assert document["holders"] == []

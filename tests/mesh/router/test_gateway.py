@@ -19,7 +19,8 @@ from grpc_health.v1 import health_pb2
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.keys import descriptions
-from kvmesh.protocol.prompt_tags import VLLM_HEADER, split_tag
+from kvmesh.protocol.prompt_tags import SGLANG_0_HEADER, VLLM_HEADER, split_tag
+from kvmesh.protocol.routed_hints import DROPPED_SALT, split_hint
 from kvmesh.router import bodies
 from kvmesh.router.engine_state import FAILURES_MAX
 from kvmesh.router.gateway import EndpointPicker
@@ -328,3 +329,22 @@ def test_picker_drops_the_handover_of_a_client(mode: str | None) -> None:
     mutation = PickerWithEngines().talk(headers(), body(forged), mode=mode)[-1].request_body.response.body_mutation
 
     assert json.loads(mutation.body or mutation.streamed_response.body)["kv_transfer_params"] == {"other": 1}
+
+
+def test_picker_appends_a_hint_that_sglang_drops_and_refuses_a_salt_that_it_drops() -> None:
+    picker = PickerWithEngines()
+    for engine in picker.engines.all():
+        engine.hint_header = SGLANG_0_HEADER
+
+    def send(**fields: Any) -> list[Any]:
+        start = headers()
+        start["request_headers"]["headers"]["headers"][0]["raw_value"] = b"/v1/messages"
+        document = {"model": "m"} | fields  # this picker cannot tokenize a prompt
+        return picker.talk(start, body(json.dumps(document).encode()))
+
+    *_, answer, _ = send(custom_params={"kvmesh": {"label": "customer"}})
+    changed = answer.request_headers.response.header_mutation.set_headers
+    [value] = (each.header.raw_value.decode() for each in changed if each.header.key == SGLANG_0_HEADER)
+
+    assert split_hint(value) == (None, b'{"label": "customer"}')
+    assert refused(send(cache_salt="salt")) == (400, DROPPED_SALT)

@@ -14,7 +14,7 @@ import pytest
 from kvmesh.migration.receiver import adoption
 from kvmesh.protocol.queries import SpillQuery
 from kvmesh.transport.errors import ProtocolError
-from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.mesh.tiers.support import SPACE, Node, chain, held_keys
 
 
 class Drained(NamedTuple):
@@ -71,7 +71,7 @@ def fill(node, chunks, seeds, space=SPACE, *, age_s=0, length=4):
 def keys_on(nodes):
     def collect():
         tiers = [node.agent.held for node in nodes]
-        return {chunk.key for held in tiers for chunk in held.copies() if held.get(chunk.key)}
+        return set().union(*map(held_keys, tiers))
 
     return nodes[0].agents.do(collect)
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import shutil
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -18,6 +20,7 @@ import kvmesh
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.disk.volume import Volume
 from kvmesh.protocol import queries
+from kvmesh.purge.coordinator import Purges
 from tests.support import content
 from tests.support.agents import LocalAgents
 from tests.support.content import KIB, space_of
@@ -32,15 +35,25 @@ def chain(seed: int, chunks: int = 4, space: kvmesh.Namespace = SPACE) -> list[b
 class Node:
     """An in-process agent with disks, and its client. `disks` and `memory` are capacities in chunks of `SPACE`."""
 
-    def __init__(self, agents: LocalAgents, name: str = "a", disks: Sequence[int] = (64,), **settings: Any) -> None:
+    def __init__(
+        self,
+        agents: LocalAgents,
+        name: str = "a",
+        disks: Sequence[int] = (64,),
+        share: Path | None = None,
+        **settings: Any,
+    ) -> None:
+        """`share`: its one disk is a slot in this folder."""
         self.agents = agents
         self.name = name
         self.sizes = disks
         self.folders = [agents.directory / f"{name}-disk-{number}" for number in range(len(disks))]
         self.settings = {"disk_write": "all", "memory": 16} | settings
         self._crashes = itertools.count()
-        for folder in self.folders:
-            folder.mkdir()
+        for folder in [share] if share else self.folders:
+            folder.mkdir(exist_ok=bool(share))
+        if share:
+            self.folders = [share / "{slot}"]
         self.start()
 
     def start(self, *, waits_for_disks: bool = True) -> None:
@@ -52,8 +65,11 @@ class Node:
             return
 
         self.agents.wait_for(lambda: all(disk.state != "loading" for disk in self.agent.disk.disks))
-        # Wait for the disks' provenance logs (tenants, model names, labels), which are loaded after the chunks.
-        self.agents.wait_for(lambda: not self.agent.held.provenance.opening)
+
+    def forget_state(self) -> None:
+        """Remove what a stopped node has in the state folder, as a pod loses it."""
+        for suffix in ("provenance", "purges", "peers"):
+            (self.agents.directory / f"{self.name}.{suffix}").unlink(missing_ok=True)
 
     def stop(self) -> None:
         self.mesh.close()
@@ -66,7 +82,9 @@ class Node:
     def snapshot(self) -> list[Path]:
         """Copy the disks as ``kill -9`` would leave them, and return the copies' folders."""
         crash = next(self._crashes)
-        unfinished = shutil.ignore_patterns(".provenance*")  # a temporary file: it may be renamed during the copy
+        unfinished = shutil.ignore_patterns(
+            ".provenance*", ".purges*"
+        )  # a temporary file: it may be renamed during the copy
         return [
             shutil.copytree(folder, folder.with_name(f"{self.name}-{crash}-{index}"), ignore=unfinished)
             for index, folder in enumerate(self.folders)
@@ -116,11 +134,30 @@ class Node:
         return sum(page[:64] in data or page[-64:] in data for page in pages)
 
 
+def held_keys(held: Any) -> set[bytes]:
+    """The keys of the whole chunks that an agent's `HeldChunks` can serve."""
+    return {key for store in held.indexes() for key in store.order.chunks if held.get(key)}
+
+
+@contextmanager
+def before_step(step: str, name: str, work: Callable[[], object]) -> Iterator[None]:
+    """Call `work` in a thread, each time before the agent `name` gets this step of a purge."""
+    real = Purges.ask
+
+    async def ask(purges, member, query, answer):
+        if (getattr(query, "step", "census"), member.name) == (step, name):
+            await asyncio.to_thread(work)
+        return await real(purges, member, query, answer)
+
+    with mock.patch.object(Purges, "ask", ask):
+        yield
+
+
 def purge_through(agents: LocalAgents, controller: Any, **selection: Any) -> dict[str, Any]:
     def ask(query):
         return json.loads(agents.run(controller.handle(queries.CALL_PREFIX + queries.encode(query))))
 
-    return ClusterClient.purge(SimpleNamespace(_ask=ask, nodes=lambda: ask(queries.NodesQuery())), **selection)
+    return ClusterClient.purge(SimpleNamespace(_ask=ask), **selection)
 
 
 @contextmanager

@@ -29,7 +29,7 @@ from kvmesh.engines.vllm.purging.fence import Fence
 from kvmesh.engines.vllm.purging.prefix_cache import PrefixCache
 from kvmesh.engines.vllm.purging.usage import Scope, Selection, Usage
 from kvmesh.protocol.engine_report import PurgeProgress
-from kvmesh.protocol.queries.purge_log import BEHIND_MAX, EVERYTHING, Tombstone
+from kvmesh.protocol.queries.purge_log import EVERYTHING, KEPT_MAX, Tombstone
 from kvmesh.transport.errors import KVMeshError
 
 POLL_S: Final = 0.5
@@ -204,4 +204,4 @@ class EnginePurges:
 
 def _bounded(tombstones: list[Tombstone]) -> list[Tombstone]:
     """Only an engine that has been idle for thousands of purges loses its whole cache."""
-    return tombstones if len(tombstones) <= BEHIND_MAX else [EVERYTHING]
+    return tombstones if len(tombstones) <= KEPT_MAX else [EVERYTHING]

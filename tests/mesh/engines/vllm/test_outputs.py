@@ -4,6 +4,7 @@ An output that is promised to the scheduler is always delivered, and a lookup de
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from kvmesh.engines.vllm.encoder import outputs
 from kvmesh.engines.vllm.encoder.outputs import EncoderOutputs, Medium, OutputLookups
 from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
 from kvmesh.fetch.rates import RATE_WINDOW_S_LONG
+from kvmesh.transport.errors import KVMeshError
 from tests.support.agents import LocalAgents
 from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
@@ -258,3 +260,22 @@ def test_encoder_output_gets_no_key_if_its_media_id_is_reused_for_other_pixels(l
     wait_known(lookups, [first := medium("a")])
     assert lookups.name_of(first) == first.digest()
     assert lookups.name_of(medium("a", pixels=torch.ones(3))) is None
+
+
+@pytest.mark.parametrize("selector", ["salt", "label"])
+def test_purge_between_a_saves_check_and_its_commit_leaves_no_piece(agents: LocalAgents, selector: str) -> None:
+    def purge_once(_mesh) -> None:
+        if not purges:
+            purges.append(agents.mesh("a").purge(**{selector: "acme"}))
+        else:
+            raise KVMeshError("a later check finds the purge")
+
+    purges = []
+    agent = agents.start("a")
+    link = AgentLink(connect_to(agents.directory / "a.sock"))
+    shared = EncoderOutputs(link, model="m", tenant="", dtype=torch.float32, deadline_s=10)
+    with contextlib.closing(link), contextlib.suppress(KVMeshError):
+        shared.save("r", "image", torch.ones(10, WIDTH), "acme", "acme", purge_once)
+
+    assert purges[0]["complete"]
+    assert not agents.do(agent.store.stats).chunks

@@ -3,7 +3,15 @@
 import pytest
 
 import kvmesh
-from tests.mesh.tiers.support import Node, chain
+from kvmesh.router.process import open_router
+from kvmesh.settings import RouterSettings
+from tests.mesh.cli.fakes import Cli
+from tests.mesh.tiers.support import Node, chain, purge_through
+
+
+@pytest.fixture
+def cli(capsys, monkeypatch):
+    return Cli(capsys, monkeypatch)
 
 
 def started(agents, name, *others, disks=(16,)):
@@ -22,6 +30,22 @@ def stop(node, *others):
     node.agents.wait_for(lambda: not any(node.name in other.agent.node.discovery.agents() for other in others))
 
 
+def knows(process, name):
+    return any(custody.agent == name for custody in process.purges.log.custodies.values())
+
+
+def start_front(agents, role, join=()):
+    """Start a router or a controller named "front"."""
+    if role == "controller":
+        return agents.start_controller("front", join=join)
+
+    seeds = tuple(f"{name}:1" for name in join)
+    settings = RouterSettings(
+        "front", mesh_port=0, port=0, http_port="off", membership="static", join=seeds, state_dir=agents.directory
+    )
+    return agents._enter("front", open_router(settings, agents._opens("front")))[0]
+
+
 def doubts(node, **more):
     return {row["name"]: row["problem"] for row in node.mesh.purge(all=True, **more)["nodes"] if row["problem"]}
 
@@ -35,9 +59,9 @@ def test_departed_node_without_disks_does_not_block_a_purge(agents):
 def test_purge_reports_an_offline_node_even_after_all_other_nodes_were_replaced(agents):
     a = started(agents, "a", disks=())
     stop(started(agents, "away", a), a)
-    agents.wait_for(lambda: "away" in a.agent.held.provenance.known_agents.by_name)
+    agents.wait_for(lambda: knows(a.agent.node, "away"))
     b = started(agents, "b", a, disks=())
-    agents.wait_for(lambda: "away" in b.agent.held.provenance.known_agents.by_name)
+    agents.wait_for(lambda: knows(b.agent.node, "away"))
     stop(a, b)
     b.settings["join"] = ()
     b.restart()
@@ -50,7 +74,7 @@ def test_declaring_a_node_gone_holds_cluster_wide_until_the_node_rejoins(agents,
     stop(c := started(agents, "c", a, b), a, b)
     command = ("purge", "--all", "--yes", "--agent", a.mesh.socket)
     assert (ran := cli(*command)).code == 2
-    assert "with --gone c if it is gone for good" in " ".join(ran.err.split())
+    assert "If it is gone for good, pass --gone c" in " ".join(ran.err.split())
     assert (cli(*command, "--gone", "c", "--dry-run").code, cli(*command).code) == (0, 2)
     assert (cli(*command, "--gone", "c").code, doubts(b)) == (0, {})
     c.start()
@@ -79,3 +103,41 @@ def test_renamed_node_does_not_block_a_purge_once_all_its_disks_are_back(agents,
 
 def test_a_node_that_has_not_joined_yet_cannot_purge_the_cluster(agents):
     assert "--join" in doubts(Node(agents, "a", join=("silent",)))["a"]
+
+
+@pytest.mark.slow  # several nodes start and stop
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("role", ["router", "controller"])
+def test_purge_after_scaling_to_zero_names_the_cache_node_and_reaches_it(agents, role, restarts):
+    front = start_front(agents, role)
+    cache = Node(agents, "cache", join=("front",), is_cache_node=True)
+    cache.put(keys := chain(0))
+    agents.wait_for(lambda: knows(front, "cache"))
+    cache.stop()
+    agents.wait_for(lambda: not front.discovery.agents())
+
+    result = purge_through(agents, front, all=True)
+    assert [(row["name"], "erases them when it returns" in row["problem"]) for row in result["nodes"]] == [
+        ("cache", True)
+    ]
+
+    if restarts:
+        agents.stop("front")
+        front = start_front(agents, role)
+    cache.start()
+    assert cache.count(keys) == 0
+
+
+def test_command_names_who_confirmed_and_a_silent_router(agents, cli):
+    node = started(agents, "a", disks=())
+    front = start_front(agents, "router", join=("a",))
+    agents.wait_alive(node.agent, "front")
+    command = ("purge", "--all", "--yes", "--agent", node.mesh.socket)
+
+    ran = cli(*command)
+    assert (ran.code, "confirmed by 1 agent: a" in ran.out) == (0, True)
+
+    front.is_whole = False
+    ran = cli(*command)
+    assert (ran.code, "confirmed by 1 agent: a" in ran.out) == (2, True)
+    assert "front cannot list all agents: it does not respond" in ran.err

@@ -1,0 +1,77 @@
+"""Builds and connects the parts of an agent that apply purges. Runs on the agent's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+from kvmesh.disk.disk import Disk
+from kvmesh.disk.volume import FOLDER
+from kvmesh.fetch.read import ReadRegistry
+from kvmesh.node.engine_purges import EnginePurges
+from kvmesh.node.process import MeshProcess
+from kvmesh.provenance.fact_log import FactLog
+from kvmesh.purge.agent_steps import AgentSteps
+from kvmesh.purge.custodies import DiskCustodies, custodies_of
+from kvmesh.purge.log_file import HEADS, is_lasting
+from kvmesh.purge.purger import NodePurger
+from kvmesh.routing.engine_loads import EngineLoads
+from kvmesh.routing.reported_prompts import ReportedPrompts
+from kvmesh.tiers.held_chunks import HeldChunks
+
+PEEK_S: Final = 1.0
+
+
+class PurgeParts:
+    """The constructor also holds the `disks` back, until `open_disk`."""
+
+    def __init__(
+        self,
+        node: MeshProcess,
+        held: HeldChunks,
+        disks: Sequence[Disk],
+        reads: ReadRegistry,
+        engines: EngineLoads,
+        prompts: ReportedPrompts,
+        tenant_names: Collection[str],
+        *,
+        are_ephemeral: bool,
+    ) -> None:
+        self._replication = node.purges
+        self._facts = held.provenance
+        self._disks = disks
+        self._are_ephemeral = are_ephemeral
+
+        followers = EnginePurges(engines, node.purges.log, node.epoch)
+        self.purger = NodePurger(node.purges.log, held, prompts, followers.fenced_version, reads.watch_open)
+        self.custodies = DiskCustodies(disks, node.purges, node.discovery, are_ephemeral=are_ephemeral)
+        self.steps = AgentSteps(held, self.purger, self.custodies, followers.lagging, tenant_names)
+        for disk in disks:
+            disk.may_be_dead = self.custodies.may_be_dead
+            disk.is_held_back = True
+
+    async def peek_at_disks(self) -> None:
+        """Read the disks' logs while the memory is empty. Later, their old purges would delete new chunks."""
+        paths = {disk: disk.path / FOLDER / "purges" for disk in self._disks if not disk.is_slot}
+        files = [FactLog(path, disk.writer, heads=HEADS) for disk, path in paths.items()]
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(PEEK_S):
+                await asyncio.gather(*map(self._replication.read, files))
+
+    async def open_provenance(self, file: FactLog, chunks: Iterable[bytes] | None = None) -> None:
+        """See `Provenance.open`."""
+        self._replication.publish(custodies_of(await self._facts.open(file, chunks)))
+
+    async def open_disk(self, disk: Disk) -> None:
+        """Let a loaded disk serve, once it has applied the purges that it has missed."""
+        loop = asyncio.get_running_loop()
+        lasts = not self._are_ephemeral and await loop.run_in_executor(disk.writer, is_lasting, disk.path)
+        path = disk.path / FOLDER / "purges"
+        file = await self._replication.read(FactLog(path, disk.writer, disk.claim, heads=HEADS), lasts=lasts)
+        self._replication.keep(file)
+        self.custodies.opened(disk, file.id)
+
+        await self._replication.catch_up()
+        await self.purger.open_disk(disk, file)
