@@ -26,7 +26,7 @@ class EnginePurges:
     def fenced_version(self) -> float:
         """See `NodePurger`. A silent engine does not hold up the others: its next report takes the purges up again."""
         reports = (engine.report for engine in self._engines.running(time.monotonic()) if not engine.is_silent)
-        followers = (report.purges for report in reports if report.purges is not None and not report.is_starting)
+        followers = (report.purges for report in reports if report.purges is not None and not _is_empty(report))
         return min((each.fenced if each.epoch == self._epoch else 0 for each in followers), default=math.inf)
 
     def lagging(self, tombstone: Tombstone) -> list[LaggingEngine]:
@@ -34,7 +34,7 @@ class EnginePurges:
         lagging = {}
         for engine in self._engines.running(time.monotonic()):
             progress = engine.report.purges
-            if engine.report.is_starting:
+            if _is_empty(engine.report):
                 continue
 
             if progress is None:
@@ -48,6 +48,11 @@ class EnginePurges:
                 reason = "has yet to drop them from its own cache, and will by itself: SGLang does when it is idle"
                 lagging.setdefault(engine.name, LaggingEngine(engine.name, reason, follows=True))
         return list(lagging.values())
+
+
+def _is_empty(report: EngineReport) -> bool:
+    """Whether an engine cannot have served yet. SGLang counts as starting for some seconds after it has begun to."""
+    return report.is_starting and (report.purges is None or not report.purges.epoch)
 
 
 def _may_have_matches(tombstone: Tombstone, spaces: dict[str, Namespace], report: EngineReport) -> bool:

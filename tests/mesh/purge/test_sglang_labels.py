@@ -204,6 +204,14 @@ def test_page_from_before_the_backend_was_attached_fails_the_purge_and_later_one
     assert host.pages(later) == 1
 
 
+def test_purge_waits_for_an_engine_that_serves_and_still_counts_as_starting(host):
+    host.engine.hooks.activate()
+    host.engine.save(host.compute("customer"))
+    wait_until(lambda: host.mesh.nodes()["nodes"][0]["engines"][0]["state"] == "starting", 10, "it has reported")
+
+    assert (host.purge("customer"), host.engine.flushes) == ((True, 1), 1)
+
+
 def test_page_that_no_request_explains_fails_the_purge(host):
     host.engine.save(host.compute())
     host.engine.save(Request(range(PAGE + 1), hint={"label": "customer"}))
