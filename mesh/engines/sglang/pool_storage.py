@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -55,6 +55,10 @@ TransferSample = tuple[int, float, int]
 """(pages, seconds, bytes)"""
 
 
+class _PurgedError(Exception):
+    """A purge has covered a page of a save that has begun."""
+
+
 class TransferStats:
     """The transfers since `take` was last called, at most `_TRANSFERS_KEPT` of each kind."""
 
@@ -81,6 +85,8 @@ class Backend:
     stats: TransferStats = field(default_factory=TransferStats)
     salts: PageSalts = field(default_factory=PageSalts)
     labels: PageLabels = field(default_factory=PageLabels)
+    read_purges: Callable[[Mesh], None] | None = None
+    """Applies the agent's new purges to `labels`. Set if that agent does not wait for this engine's fence."""
     last_error: str = ""
 
 
@@ -258,14 +264,42 @@ class PoolStorage:
         first_page: str,
     ) -> PutResult | None:
         """Mark, label and store the pages that no purge covers. Returns None if there are none."""
-        with self._backend.labels.saving(names) as indexes:
+        items = list(pages.items())
+        with suppress(_PurgedError), self._backend.labels.saving(names) as indexes:
             if not indexes:
                 return None
 
-            items = list(pages.items())
             allowed = dict(items[index] for index in indexes)
+            allowed_names = [names[index] for index in indexes]
             self._mark(mesh, list(allowed), first_page)
-            return self._put_with_labels(mesh, space, allowed, [names[index] for index in indexes])
+            return self._put_with_labels(mesh, space, self._checked(mesh, allowed, allowed_names), allowed_names)
+
+        return self._put(mesh, space, pages, names, first_page)  # without the pages of that purge
+
+    def _checked(
+        self, mesh: Mesh, pages: Mapping[bytes, Fill | BatchWriter], names: Sequence[str]
+    ) -> Mapping[bytes, Fill | BatchWriter]:
+        """The values of a put that raises `_PurgedError` if a purge precedes its reservation, where that is needed."""
+        read_purges = self._backend.read_purges
+        if read_purges is None:
+            return pages
+
+        @functools.cache
+        def check() -> None:
+            read_purges(mesh)
+            with self._backend.labels.saving(names) as indexes:
+                if len(indexes) < len(names):
+                    raise _PurgedError
+
+        @functools.cache  # the pages of a put share one `BatchWriter`
+        def with_check(value: Fill | BatchWriter) -> Fill | BatchWriter:
+            def write(target: Any) -> None:
+                check()
+                (value.write if isinstance(value, BatchWriter) else value)(target)
+
+            return value._replace(write=write) if isinstance(value, BatchWriter) else write
+
+        return {key: with_check(value) for key, value in pages.items()}
 
     def _put_with_labels(
         self, mesh: Mesh, space: Namespace, pages: Mapping[bytes, Fill | BatchWriter], names: Sequence[str]

@@ -5,15 +5,20 @@ needs no step of the scheduler, so a busy or paused engine is fenced as fast as 
 purge covers (`labels`), waits for its saves in flight, and confirms. No rank changes SGLang's cache by itself: see
 `flush`.
 
+The agent of another host gets no report, so it does not wait for the fence. A rank there also reads that agent's log in
+each save, between the reservation and the commit. A later purge finds the reservation.
+
 The reporter's thread calls `update`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from torch._C._distributed_c10d import Store
@@ -22,8 +27,12 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.purges import PurgeFollower
 from kvmesh.engines.sglang.labels import PageLabels
 from kvmesh.protocol.engine_report import PurgeProgress
-from kvmesh.protocol.queries.purge_log import Tombstone
+from kvmesh.protocol.queries.purge_log import KEPT_MAX, Tombstone
+from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.errors import KVMeshError
+
+if TYPE_CHECKING:
+    from kvmesh.client.mesh import Mesh
 
 log = logging.getLogger("sglang.kvmesh")
 
@@ -144,14 +153,33 @@ class FirstRankPurges:
 
 
 class OtherRankPurges:
-    """Fences what the first rank announces."""
+    """Fences what the first rank announces. `concerns`: as for `FirstRankPurges`."""
 
-    def __init__(self, labels: PageLabels, relay: PurgeRelay | None) -> None:
+    def __init__(self, labels: PageLabels, relay: PurgeRelay | None, concerns: Callable[[Tombstone], bool]) -> None:
         self.is_waiting = relay is not None
         self._labels = labels
         self._relay = relay
+        self._concerns = concerns
         self._poll_at = 0.0
         self._is_fencing = False
+        self._lock = threading.RLock()
+        self._follower = PurgeFollower()
+        self._applied = BoundedDict[str, bool](KEPT_MAX)
+        """A purge that arrives a second time must not cover the requests since the first."""
+
+    def skip_earlier(self, link: AgentLink) -> None:
+        """Before the engine can cache anything, and before the first `read_log`."""
+        with contextlib.suppress(KVMeshError), link.use() as mesh:
+            self._follower.poll(mesh)
+
+    def read_log(self, mesh: Mesh) -> None:
+        """Apply the new purges of this rank's own agent. Thread-safe. Raises `KVMeshError`."""
+        with self._lock:
+            self._follower.poll(mesh, has_cached=True)
+            tombstones = self._follower.unfenced
+            self._apply(list(filter(self._concerns, tombstones)))
+            self._follower.fenced(tombstones)
+            self._follower.dropped(tombstones)
 
     def progress(self) -> None:
         """This rank does not report."""
@@ -164,9 +192,16 @@ class OtherRankPurges:
         if not self._is_fencing and time.monotonic() >= self._poll_at:
             self._poll_at = time.monotonic() + POLL_INTERVAL_S
             if tombstones := self._relay.receive():
-                self._labels.purge(tombstones)
+                self._apply(tombstones)
                 self._is_fencing = True
 
         if self._is_fencing and self._labels.is_fenced:
             self._relay.confirm()
             self._is_fencing = False
+
+    def _apply(self, tombstones: Sequence[Tombstone]) -> None:
+        with self._lock:
+            if new := [tombstone for tombstone in tombstones if not self._applied.get(tombstone.id, False)]:
+                self._labels.purge(new)
+            for tombstone in new:
+                self._applied.put(tombstone.id, True)

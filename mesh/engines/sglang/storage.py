@@ -222,7 +222,11 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         store = ranks.store_of_backend(self._config)
         relay = None if store is None else PurgeRelay(store)
         if not _is_first_rank(self._config):
-            return OtherRankPurges(self._backend.labels, relay)
+            purges = OtherRankPurges(self._backend.labels, relay, self._is_concerned)
+            if relay is not None and _is_on_later_host():
+                purges.skip_earlier(self._link)
+                self._backend.read_purges = purges.read_log
+            return purges
 
         return FirstRankPurges(
             self._link,
@@ -369,6 +373,12 @@ def _evicts_by_recency() -> bool:
     from sglang.srt.runtime_context import get_server_args
 
     return getattr(get_server_args(), "radix_eviction_policy", "lru") == "lru"
+
+
+def _is_on_later_host() -> bool:
+    from sglang.srt.runtime_context import get_server_args
+
+    return bool(getattr(get_server_args(), "node_rank", 0))
 
 
 def _served_name() -> str:

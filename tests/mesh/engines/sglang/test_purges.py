@@ -18,7 +18,7 @@ from kvmesh.protocol.queries.purge_log import Tombstone, TombstonesAnswer, Tombs
 from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.sglang.fixtures import attach, model
 from tests.mesh.engines.sglang.scheduler import Request, Scheduler
-from tests.mesh.engines.sglang.support import PAGE, PAGES, host_pool, server_args
+from tests.mesh.engines.sglang.support import PAGE, PAGES, host_pool, places, server_args
 from tests.mesh.tiers.support import Node
 from tests.support.waiting import wait_until
 
@@ -241,6 +241,27 @@ def test_fence_waits_for_the_saves_in_flight_of_every_rank(host, monkeypatch, sa
     assert host.stored(engines[saving_rank], requests[saving_rank]) == [1, 0]
     assert host.stored(engines[1 - saving_rank], requests[1 - saving_rank]) == [0, 0]
     assert not host.purge("label", "other"), "it is fenced, after one that is not dropped"
+
+
+def test_rank_on_another_host_follows_its_own_agent_which_waits_for_no_fence(host, monkeypatch):
+    """The first rank has not heard of the purge yet."""
+    store = HashStore()
+    monkeypatch.setattr(ranks, "store_of_backend", lambda _config: store)
+    host.record("all")
+    engine = host.engine(args={"node_rank": 1}, tp_rank=1, tp_size=2)
+    requests = [start(engine, host.text(), **CUSTOMER), start(engine, host.text())]
+    names = [name for request in requests for name in request.page_names()]
+
+    host.record("salt", "acme")
+    assert all(engine.storage.batch_set_v1(names, places(0, 1, 2, 3)))
+    assert [host.stored(engine, request) for request in requests] == [[0, 0], [1, 1]]
+
+    later = start(engine, host.text(), **CUSTOMER)
+    first_rank = purges.PurgeRelay(store)
+    first_rank.announce(host.log[1:])
+    wait_until(first_rank.is_confirmed, 10, "it is fenced")
+    engine.save(later)
+    assert host.stored(engine, later) == [1, 1]
 
 
 def test_engine_without_a_prefix_cache_has_nothing_to_drop(host):
