@@ -20,7 +20,7 @@ DROPPED_SALT: Final = (
     "use /v1/chat/completions, or upgrade SGLang"
 )
 
-_MARK: Final = "-kvmesh.hint-"
+_MARK: Final = "-kvmesh_hint-"
 
 
 def with_hint(value: str | None, hint: bytes) -> str:

@@ -93,7 +93,7 @@ def test_nothing_is_appended_that_the_engine_does_not_need_or_cannot_read(fleet,
         sent = request(path, custom_params={"kvmesh": {"label": "customer"}}, cache_salt="salt")
         _, body, headers = send(path, sent)
         assert body == sent
-        assert "kvmesh.hint" not in json.dumps(headers)
+        assert "kvmesh_hint" not in json.dumps(headers)
 
 
 @pytest.mark.parametrize(
