@@ -2,6 +2,7 @@
 
 import json
 import random
+import urllib.error
 import urllib.request
 from importlib.metadata import version
 
@@ -80,6 +81,14 @@ def complete(router, prompt):
     return headers, (answer.get("sglext") or {}).get("cached_tokens_details") or {}
 
 
+def serves(router):
+    try:
+        return bool(complete(router, "w1"))
+    except urllib.error.HTTPError as error:
+        error.close()
+        return False
+
+
 def generate(router, prompt):
     headers, answer = post(f"{router}/generate", text=prompt, sampling_params={"max_new_tokens": 1})
     return headers, answer["meta_info"].get("cached_tokens_details") or {}
@@ -101,6 +110,7 @@ def test_cache_loading_and_routing_work_in_each_deployment_mode(case, tmp_path, 
             server.wait_ready()
             # SGLang's first lookup compiles its hash function.
             wait_until(lambda: is_loaded_with_an_equal_answer(server, agent.mesh), 240, "a prompt is loaded")
+            wait_until(lambda: serves(f"http://{router.ready['proxy_address']}"), 60, "the router has found it up")
 
             for send in (complete, generate):
                 turns = second_turns(f"http://{router.ready['proxy_address']}", send)
