@@ -85,8 +85,8 @@ class Backend:
     stats: TransferStats = field(default_factory=TransferStats)
     salts: PageSalts = field(default_factory=PageSalts)
     labels: PageLabels = field(default_factory=PageLabels)
-    read_purges: Callable[[Mesh], None] | None = None
-    """Applies the agent's new purges to `labels`. Set if that agent does not wait for this engine's fence."""
+    read_purges: Callable[[Mesh], None] = lambda _: None
+    """Applies the agent's new purges to `labels`."""
     last_error: str = ""
 
 
@@ -279,14 +279,11 @@ class PoolStorage:
     def _checked(
         self, mesh: Mesh, pages: Mapping[bytes, Fill | BatchWriter], names: Sequence[str]
     ) -> Mapping[bytes, Fill | BatchWriter]:
-        """The values of a put that raises `_PurgedError` if a purge precedes its reservation, where that is needed."""
-        read_purges = self._backend.read_purges
-        if read_purges is None:
-            return pages
+        """The values of a put that raises `_PurgedError` if a purge precedes its reservation."""
 
         @functools.cache
         def check() -> None:
-            read_purges(mesh)
+            self._backend.read_purges(mesh)
             with self._backend.labels.saving(names) as indexes:
                 if len(indexes) < len(names):
                     raise _PurgedError

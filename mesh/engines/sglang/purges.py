@@ -5,8 +5,8 @@ needs no step of the scheduler, so a busy or paused engine is fenced as fast as 
 purge covers (`labels`), waits for its saves in flight, and confirms. No rank changes SGLang's cache by itself: see
 `flush`.
 
-The agent of another host gets no report, so it does not wait for the fence. A rank there also reads that agent's log in
-each save, between the reservation and the commit. A later purge finds the reservation.
+An agent waits for the fence only once it has a report: not on another host, nor just after its start. So each rank also
+reads its agent's log in each save, between the reservation and the commit. A later purge finds the reservation.
 
 The reporter's thread calls `update`.
 """
@@ -102,6 +102,9 @@ class FirstRankPurges:
         self._has_cache = has_cache
         self._follower = PurgeFollower()
         self._poll_at = 0.0
+        self._lock = threading.Lock()
+        self._flagged: set[Tombstone] = set()
+        """The purges that `labels` has, and that are not fenced yet."""
         self._fencing: tuple[Tombstone, ...] = ()
         self._cached: set[Tombstone] = set()
         """The purges of which SGLang's cache may have pages."""
@@ -118,18 +121,30 @@ class FirstRankPurges:
 
     def update(self) -> None:
         """Get new purges, and advance those under way."""
-        if not self._is_followed():
-            return
+        if self._is_followed():
+            with self._lock:
+                self._advance()
+
+    def read_log(self, mesh: Mesh) -> None:
+        """Flag what the agent's new purges cover. Thread-safe. Raises `KVMeshError`."""
+        if self._is_followed():
+            with self._lock:
+                self._follower.poll(mesh, has_cached=self._labels.has_had_pages)
+                self._flag()
+
+    def _advance(self) -> None:
         if time.monotonic() >= self._poll_at:
             self._poll()
 
         if not (self._labels.needs_flush and self._has_cache()):
             self._cached.clear()
+        self._flag()
         if self._follower.unfenced and not self._fencing:
             self._begin_fence(self._follower.unfenced)
 
         if self._fencing and self._labels.is_fenced and (self._relay is None or self._relay.is_confirmed()):
             self._follower.fenced(self._fencing)
+            self._flagged.difference_update(self._fencing)
             self._fencing = ()
         if len(self._follower.undropped) > len(self._cached):
             self._follower.dropped(set(self._follower.undropped).difference(self._follower.unfenced, self._cached))
@@ -142,13 +157,17 @@ class FirstRankPurges:
         except (KVMeshError, msgspec.ValidationError) as error:
             log.debug("the agent's purge log cannot be read: %s", error)
 
-    def _begin_fence(self, tombstones: tuple[Tombstone, ...]) -> None:
-        if own := list(filter(self._concerns, tombstones)):
+    def _flag(self) -> None:
+        new = [tombstone for tombstone in self._follower.unfenced if tombstone not in self._flagged]
+        if own := list(filter(self._concerns, new)):
             matching = self._labels.purge(own)
             if self._has_cache():
                 self._cached.update(matching)
-            if self._relay is not None:
-                self._relay.announce(own)
+        self._flagged.update(new)
+
+    def _begin_fence(self, tombstones: tuple[Tombstone, ...]) -> None:
+        if self._relay is not None and (own := list(filter(self._concerns, tombstones))):
+            self._relay.announce(own)
         self._fencing = tombstones
 
 

@@ -96,12 +96,15 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         if is_first:
             warn_if_untested("SGLang", __version__, self._notices)
 
+        purges = self._new_purges()
+        self._backend.read_purges = purges.read_log
+
         serving = Serving(_served_name, url, storage_config.pp_size, _add_server, _is_buffer_only)
         self._reporter = Reporter(
             self._link,
             self._shared_pools,
             self._backend.labels,
-            self._new_purges(),
+            purges,
             serving if is_first else None,
             self._notices,
             self._backend.deadline_s,
@@ -223,9 +226,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         relay = None if store is None else PurgeRelay(store)
         if not _is_first_rank(self._config):
             purges = OtherRankPurges(self._backend.labels, relay, self._is_concerned)
-            if relay is not None and _is_on_later_host():
-                purges.skip_earlier(self._link)
-                self._backend.read_purges = purges.read_log
+            purges.skip_earlier(self._link)
             return purges
 
         return FirstRankPurges(
@@ -373,12 +374,6 @@ def _evicts_by_recency() -> bool:
     from sglang.srt.runtime_context import get_server_args
 
     return getattr(get_server_args(), "radix_eviction_policy", "lru") == "lru"
-
-
-def _is_on_later_host() -> bool:
-    from sglang.srt.runtime_context import get_server_args
-
-    return bool(getattr(get_server_args(), "node_rank", 0))
 
 
 def _served_name() -> str:

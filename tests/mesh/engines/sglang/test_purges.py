@@ -243,12 +243,28 @@ def test_fence_waits_for_the_saves_in_flight_of_every_rank(host, monkeypatch, sa
     assert not host.purge("label", "other"), "it is fenced, after one that is not dropped"
 
 
+def test_save_follows_a_restarted_agent_before_the_next_poll(host, monkeypatch):
+    """That agent has no report of the engine yet, so it waits for no fence."""
+    monkeypatch.setattr(purges, "POLL_INTERVAL_S", 3600)
+    engine = host.engine()
+    requests = [compute(engine, host.text(), **CUSTOMER), compute(engine, host.text())]
+
+    host.record("label", "acme")
+    for request in requests:
+        engine.save(request)
+    assert [host.stored(engine, request) for request in requests] == [[0, 0], [1, 1]]
+
+    engine.waiting_queue.clear()
+    host.wait_until_dropped()
+    assert engine.flushes == 1
+
+
 def test_rank_on_another_host_follows_its_own_agent_which_waits_for_no_fence(host, monkeypatch):
     """The first rank has not heard of the purge yet."""
     store = HashStore()
     monkeypatch.setattr(ranks, "store_of_backend", lambda _config: store)
     host.record("all")
-    engine = host.engine(args={"node_rank": 1}, tp_rank=1, tp_size=2)
+    engine = host.engine(tp_rank=1, tp_size=2)
     requests = [start(engine, host.text(), **CUSTOMER), start(engine, host.text())]
     names = [name for request in requests for name in request.page_names()]
 
