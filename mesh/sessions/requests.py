@@ -105,7 +105,7 @@ def record_load(context: AgentContext, engine: ProcessId, report: LoadReport) ->
     )
 
     decoded = read_report(report.report) if report.report else None
-    if decoded and decoded.purges and decoded.purges.epoch == context.epoch and not decoded.is_starting:
+    if decoded and decoded.purges and decoded.purges.epoch == context.epoch:
         context.local.purger.note_engine(decoded.purges.fenced)
 
 
