@@ -56,6 +56,8 @@ class PurgeFollower:
     def __init__(self) -> None:
         self.unfenced: tuple[Tombstone, ...] = ()
         self.undropped: tuple[Tombstone, ...] = ()
+        self.newest = ""
+        """The last id of the tombstones that it has heard of."""
         self._lock = threading.Lock()
         self._epoch = 0
         self._version = 0
@@ -102,6 +104,7 @@ class PurgeFollower:
 
     def _take(self, listed: list[tuple[int, Tombstone]], *, is_new_agent: bool, has_cached: bool) -> None:
         new = [tombstone for _, tombstone in listed if tombstone.id not in self._versions]
+        self.newest = max([self.newest, *(tombstone.id for tombstone in new)])
         if is_new_agent:
             self._versions = dict.fromkeys(self._versions, 0)
         self._versions.update((tombstone.id, version) for version, tombstone in listed)

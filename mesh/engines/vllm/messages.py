@@ -19,6 +19,7 @@ from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 from kvmesh.discovery.limits import SPACES_MAX
+from kvmesh.engines.vllm.purging.fence import Followed
 from kvmesh.fetch.load_pace import LoadPace
 from kvmesh.keys.namespace import Namespace, parent_of
 from kvmesh.keys.namespace_set import AttentionWindow
@@ -227,6 +228,7 @@ class SaveJob:
     beside: Sequence[bytes] = ()
     """The `beside` argument of `Mesh.put`: the same prompt's chunk keys in its first namespace, up to the position of
     this save's last chunk."""
+    followed: Followed | None = None
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.purges import PurgeFollower
 from kvmesh.engines.vllm import internals
 from kvmesh.engines.vllm.purging.encoder_cache import EncoderCache
-from kvmesh.engines.vllm.purging.fence import Fence
+from kvmesh.engines.vllm.purging.fence import Fence, Followed
 from kvmesh.engines.vllm.purging.prefix_cache import PrefixCache
 from kvmesh.engines.vllm.purging.usage import Scope, Selection, Usage
 from kvmesh.protocol.engine_report import PurgeProgress
@@ -46,9 +46,14 @@ log = logging.getLogger("vllm.kvmesh")
 class RequestState(Fence):
     """A request's fence, and what purges compare."""
 
-    def __init__(self, usage: Usage) -> None:
+    def __init__(self, usage: Usage, purges: EnginePurges) -> None:
         super().__init__()
         self.usage = usage
+        self._purges = purges
+
+    def followed(self) -> Followed:
+        """See `Fence`."""
+        return Followed(self.usage, *self._purges.followed)
 
 
 class EnginePurges:
@@ -59,6 +64,8 @@ class EnginePurges:
         self.scopes = [scope]
         self.count = 0
         """Grows whenever purges have closed their fences."""
+        self.followed = (0, "")
+        """See `Followed`."""
 
         self._link = link
         self._follower = PurgeFollower()
@@ -110,6 +117,7 @@ class EnginePurges:
             if tombstones := self._follower.undropped:
                 self._guarded(lambda: self._take(tombstones))
                 self._follower.dropped(tombstones)
+            self.followed = self._follower.progress().epoch, self._follower.newest
 
             self._awaited = [fence for fence in self._awaited if fence.saves]
             if self._follower.unfenced and not self._awaited:
@@ -142,7 +150,7 @@ class EnginePurges:
         """The purges after the first call for a request concern it."""
         state: RequestState | None = vars(request).get(_ATTRIBUTE)
         if state is None:
-            state = vars(request)[_ATTRIBUTE] = RequestState(Usage.of(request))
+            state = vars(request)[_ATTRIBUTE] = RequestState(Usage.of(request), self)
             with self._lock:
                 self._states.add(state)
         return state

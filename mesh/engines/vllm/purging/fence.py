@@ -3,6 +3,19 @@
 from __future__ import annotations
 
 import threading
+from typing import NamedTuple
+
+from kvmesh.engines.vllm.purging.usage import Usage
+
+
+class Followed(NamedTuple):
+    """Whose a save is, and which purges had closed their fences when it was planned."""
+
+    usage: Usage
+    epoch: int
+    """Of the agent that waits for the engine's fences."""
+    newest: str
+    """The last id of those purges."""
 
 
 class Fence:
@@ -13,6 +26,10 @@ class Fence:
         """A purge has covered the request. It never opens again."""
         self.saves = 0
         self._lock = threading.Lock()
+
+    def followed(self) -> Followed | None:
+        """For a new save. None if the engine follows no purges."""
+        return None
 
     def begin_save(self) -> bool:
         """Count a save that is about to go to the workers. False if it must not."""

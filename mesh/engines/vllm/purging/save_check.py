@@ -1,8 +1,10 @@
-"""Stops a worker's save of an encoder output that a purge covers.
+"""Stops a worker's save that a purge covers, where the agent cannot wait for the engine's fence.
 
-vLLM's older model runner reports nothing of an encoder connector in an idle step, so the scheduler cannot wait for such
-saves. Instead, the worker asks the agent for later purges after it has reserved a chunk, and before it commits it. A
-purge that comes after that question finds the reservation. Runs in the worker's thread for saves.
+- vLLM's older model runner reports nothing of an encoder connector in an idle step.
+- The agent of another host gets no report from the scheduler, and one that has just started has none yet.
+
+The worker asks the agent for later purges after it has reserved a chunk, and before it commits it. A purge that comes
+after that question finds the reservation. Runs in the worker's thread for saves.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from kvmesh.engines.vllm.purging.fence import Followed
 from kvmesh.engines.vllm.purging.usage import Scope, Selection, Usage
 from kvmesh.protocol.queries.purge_log import Tombstone, TombstonesAnswer, TombstonesQuery
 from kvmesh.transport.errors import KVMeshError
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class SaveCheck:
-    """The checks of one worker."""
+    """The checks of one worker's encoder outputs."""
 
     def __init__(self) -> None:
         self._position = (0, 0)
@@ -32,14 +35,37 @@ class SaveCheck:
         if position[0] != mesh._agent_epoch:  # noqa: SLF001 - no public API
             position = self._position
 
-        tombstones: list[Tombstone] = []
-        while True:
-            page = msgspec.convert(mesh._ask(TombstonesQuery(*position)), TombstonesAnswer)  # noqa: SLF001
-            tombstones += (tombstone for _, tombstone in page.tombstones)
-            position = page.epoch, page.version
-            if page.is_last:
-                break
-
-        self._position = position
+        tombstones, self._position = _read_log(mesh, position)
         if usage in Selection(tombstones, [scope]):
             raise KVMeshError("a purge covers its request")
+
+
+class BlockSaveCheck:
+    """The checks of one worker's KV blocks."""
+
+    def __init__(self) -> None:
+        self._position = (0, 0)
+        self._unfollowed: list[Tombstone] = []
+        """The purges of this worker's agent that are newer than the scheduler's."""
+
+    def raise_if_purged(self, mesh: Mesh, followed: Followed | None) -> None:
+        """A purge of any model or tenant counts, until the scheduler has it. Raises `KVMeshError`."""
+        if followed is None or followed.epoch == mesh._agent_epoch:  # noqa: SLF001 - no public API
+            return
+
+        new, self._position = _read_log(mesh, self._position)
+        self._unfollowed = [each for each in dict.fromkeys([*self._unfollowed, *new]) if each.id > followed.newest]
+        is_broad = any(tombstone.by not in ("salt", "label") for tombstone in self._unfollowed)
+        if is_broad or followed.usage in Selection(self._unfollowed, []):
+            raise KVMeshError("a purge covers their request")
+
+
+def _read_log(mesh: Mesh, position: tuple[int, int]) -> tuple[list[Tombstone], tuple[int, int]]:
+    """The tombstones after an agent's epoch and a version of its log, and the position after them."""
+    tombstones: list[Tombstone] = []
+    while True:
+        page = msgspec.convert(mesh._ask(TombstonesQuery(*position)), TombstonesAnswer)  # noqa: SLF001
+        tombstones += (tombstone for _, tombstone in page.tombstones)
+        position = page.epoch, page.version
+        if page.is_last:
+            return tombstones, position

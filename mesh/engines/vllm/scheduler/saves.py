@@ -418,7 +418,10 @@ class SavePlanner:
 
         if save not in self.active:
             self.active.add(save)
-        job = SaveJob(save.job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label, beside)
+        followed = tracker.fence.followed()
+        job = SaveJob(
+            save.job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label, beside, followed
+        )
         self.active.start(save, job)
 
     def _chunk_block_ids(

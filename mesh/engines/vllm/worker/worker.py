@@ -39,6 +39,7 @@ from kvmesh.client.tensors import BatchWriter
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import NO_ROOM, Outage
 from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, HeadSlice, LoadSource, SaveJob, StepPlan, StepReport
+from kvmesh.engines.vllm.purging.save_check import BlockSaveCheck
 from kvmesh.engines.vllm.worker.load_queue import LoadQueue
 from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS, LoadStream
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
@@ -85,6 +86,7 @@ class MeshConnectorWorker:
         self._node = ""
         """The name of this worker's agent, as it was last reported."""
         self._may_pin = False
+        self._purge_check = BlockSaveCheck()
         self._dropping = Outage(log, "kvmesh drops this worker's saves", "kvmesh saves this worker's KV cache again")
         self._connect_soon()
 
@@ -290,6 +292,7 @@ class MeshConnectorWorker:
             ]
             cache.read(block_ids, [*views.values()])
             raise_if_cancelled()  # after the copy: vLLM overwrites the blocks only after `cancelled` is set
+            self._purge_check.raise_if_purged(mesh, save.followed)
 
         writer = BatchWriter(cache.batch_chunks(size), copy, is_flat=True)
         raise_if_cancelled()

@@ -140,6 +140,22 @@ def test_save_that_is_planned_while_the_purge_arrives_is_not_sent(start, fake_me
     assert not fake_mesh.chunks
 
 
+@pytest.mark.parametrize(("by", "value", "chunks"), [("label", "acme", 0), ("all", "", 0), ("label", "beta", 2)])
+def test_worker_follows_an_agent_that_has_no_report_of_the_engine(start, fake_mesh, monkeypatch, by, value, chunks):
+    """That of another host, or a restarted one."""
+    fake_mesh.record_purge("label", "acme")
+    engine = start(shares=False)
+    monkeypatch.setattr(engine.purges, "poll", lambda: None)
+    fake_mesh._agent_epoch = 2
+
+    engine.ask_as("acme", text(CHUNK + 1), 2 * CHUNK)
+    engine.step_until(lambda: fake_mesh.chunks and not engine.planner.has_active_saves)
+    fake_mesh.record_purge(by, value)
+    engine.run()
+
+    assert len(fake_mesh.chunks) == chunks
+
+
 def test_queued_hint_of_a_purged_request_is_not_sent(start, fake_mesh, monkeypatch):
     resume = threading.Event()
     monkeypatch.setattr(fake_mesh, "report_request", lambda *_, **__: resume.wait(10))
