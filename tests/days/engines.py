@@ -172,15 +172,15 @@ class Vllm(Engine, EngineCore):
         self.end_request(request)
         return loaded_tokens
 
-    def load(self, request):
-        while (offered := self.connector.get_num_new_matched_tokens(request, 0)[0]) is None:
+    def load(self, request, cached_tokens=0):
+        while (offered := self.connector.get_num_new_matched_tokens(request, cached_tokens)[0]) is None:
             self._step()
 
         if offered:
             self.connector.update_state_after_alloc(request, Fields(get_block_ids=lambda: self._block_ids), offered)
             while not self._step():
                 pass
-            request.num_computed_tokens = offered
+        request.num_computed_tokens = cached_tokens + offered
         return offered
 
     def prefill(self, request):

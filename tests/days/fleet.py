@@ -53,8 +53,8 @@ class AgingFleet(LocalAgents):
             (self.directory / f"{name}.disk").mkdir(exist_ok=True)
             more["disks"] = (f"{self.directory}/{name}.disk:{disk_bytes}",)
 
-        socket = self.directory / f"{name}.sock"
-        settings = AgentSettings(**self._common(name), memory_bytes=memory_bytes, socket=socket, **more)
+        defaults = self._common(name) | {"socket": self.directory / f"{name}.sock"}
+        settings = AgentSettings(**defaults | more, memory_bytes=memory_bytes)
         self.nodes[name] = self._enter(name, open_agent(settings, self._opens(self._ip(name)))).node
 
     def add_router(self, name):
@@ -76,6 +76,17 @@ class AgingFleet(LocalAgents):
         """Stop an agent as SIGTERM does: with ephemeral disks, it drains first."""
         self.run(self.entered[name].leave())
         self.remove(name)
+
+    def freeze(self, name):
+        """Hold a node's traffic from and to other nodes. Its engine and its timers go on."""
+        self.do(lambda: (self.lan.stall(name), self.network.stall(self._ip(name))))
+
+    def resume(self, name):
+        self.do(lambda: (self.lan.resume(name), self.network.resume(self._ip(name))))
+
+    def seeds(self, names):
+        """For ``--join``."""
+        return tuple(f"{self._ip(name)}:{PORT}" for name in names)
 
     def start_engine(self, kind, name, port=None, *, listens=True, **settings):
         engine = self.engines[name] = kind(self, name, port)
@@ -135,7 +146,7 @@ class AgingFleet(LocalAgents):
         return str(ipaddress.ip_address(self.lan.ip(name)))
 
     def _common(self, name):
-        join = tuple(f"{self._ip(first)}:{PORT}" for first in list(self.nodes)[:1])
+        join = self.seeds(list(self.nodes)[:1])
         state_dir = self.directory / f"{name}.state"
         return {"name": name, "mesh_port": 0, "http_port": "off", "join": join, "state_dir": state_dir}
 

@@ -1,19 +1,33 @@
-"""Purges among the traffic of both connectors, compared with the truth. ``--long-form`` has more seeds."""
+"""Purges among the traffic of both connectors, compared with the truth. ``--long-form`` has 200 seeds."""
 
 import pytest
 
+from kvmesh.engines.purges import PurgeFollower
 from kvmesh.engines.sglang import labels
-from tests.days.purged_traffic import HOSTS, PurgedTraffic
-from tests.days.stamping_engines import HITS_BEFORE_SAVE
+from kvmesh.purge.log_file import LogFile
+from tests.days.purged_traffic import PurgedTraffic
+from tests.days.stamping_engines import HITS_BEFORE_SAVE, StampingSglang, StampingVllm
 
 pytestmark = [pytest.mark.long, pytest.mark.lockstep, pytest.mark.timeout(300)]
 
-EVENTS = 200
+POLICIES = list(HITS_BEFORE_SAVE)
+EVENTS = 100
+EVENTS_SHORT = 35
+COVERED = {
+    StampingSglang,
+    StampingVllm,
+    "open requests",
+    "missed purges",
+    "saved after a purge",
+    "complete",
+    "incomplete",
+}
+"""What the first history must have counted."""
 
 
 def pytest_generate_tests(metafunc):
     if "history" in metafunc.fixturenames:
-        metafunc.parametrize("history", range(8 if metafunc.config.getoption("long_form") else 1))
+        metafunc.parametrize("history", range(200 if metafunc.config.getoption("long_form") else len(POLICIES)))
 
 
 @pytest.fixture(autouse=True)
@@ -22,19 +36,39 @@ def short_memory(monkeypatch):
     monkeypatch.setattr(labels, "GENERATION_PAGES_MIN", 0)
 
 
-@pytest.mark.parametrize("policy", HITS_BEFORE_SAVE)
-def test_purge_succeeds_and_leaves_no_page_that_was_saved_for_a_matching_request(fleet, policy, history):
-    traffic = PurgedTraffic(fleet, policy, f"{policy} {history}")
+def play(fleet, history, events):
+    traffic = PurgedTraffic(fleet, POLICIES[history % len(POLICIES)], history)
     try:
-        traffic.run(EVENTS)
+        traffic.run(events)
     finally:
         print(*traffic.log, traffic.counts, sep="\n")
+    return traffic.counts
 
-    assert traffic.counts.keys() == set(HOSTS.values()), "the purges had pages of both connectors to delete"
+
+def test_purges_hold_and_delete_nothing_else(fleet, history):
+    counts = play(fleet, history, EVENTS if history < len(POLICIES) else EVENTS_SHORT)
+
+    if history == 0:
+        assert (+counts).keys() == COVERED
 
 
-def test_labels_that_wait_only_in_the_agent_are_a_false_success(fleet, monkeypatch):
+def test_model_finds_engines_that_ignore_purges(fleet, monkeypatch):
+    for name in ("unfenced", "undropped"):
+        monkeypatch.setattr(PurgeFollower, name, property(lambda _: (), lambda *_: None), raising=False)
+
+    with pytest.raises(AssertionError, match=r"serves a purged page|has kept purged pages"):
+        play(fleet, 0, EVENTS)
+
+
+def test_model_finds_labels_that_wait_only_in_the_agent(fleet, monkeypatch):
     monkeypatch.setattr(labels.PageLabels, "indexes_by_label", lambda *_: {})
 
-    with pytest.raises(AssertionError, match="succeeded falsely"):
-        PurgedTraffic(fleet, "write_back", "write_back 0").run(EVENTS)
+    with pytest.raises(AssertionError, match="serves a purged page"):
+        play(fleet, POLICIES.index("write_back"), EVENTS)
+
+
+def test_model_finds_disks_that_apply_a_purge_again(fleet, monkeypatch):
+    monkeypatch.setattr(LogFile, "note_erased", lambda *_: None)
+
+    with pytest.raises(AssertionError, match="lacks pages that no purge covers"):
+        play(fleet, 2, EVENTS)
