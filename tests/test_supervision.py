@@ -32,8 +32,11 @@ UNSUPERVISED = {
     "discovery/gossip/network/network.py _write": "the same",
     "mesh/fetch/driver.py _watch": "it ends with its fetch, which has a deadline",
     "mesh/migration/sender/drain_peers.py _watch": "it ends with its drain, and the next offer starts it again",
+    "mesh/purge/replication.py _send": "it ends with the log, and the next round starts it again",
+    "mesh/purge/coordinator.py run": "it ends with its purge, whose client gets the error",
     "mesh/node/agent_process.py wait": "it only has the name of a method with a loop",
     "transport/route_table.py close": "the same",
+    "mesh/purge/replication.py wait": "the same",
 }
 """Tasks and threads with a ``while`` loop that start without the supervisor."""
 TASKS = (

@@ -150,7 +150,7 @@ class NodeFlags:
             "--state-dir",
             metavar="DIR",
             show_default="$XDG_STATE_HOME/kvmesh or ~/.local/state/kvmesh",
-            help="Directory for known peers and chunk labels, which rejoins and purges need. Keep it across restarts.",
+            help="Directory for known peers, chunk labels and the purge log. Keep it across restarts.",
         ),
     ] = None
     map_entries: MapEntries = CONTROLLER_MAP_ENTRIES

@@ -65,7 +65,7 @@ def purge(
     timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for the erasure.")] = 3600,
     cluster: ClusterFlags,
 ) -> int:
-    """Delete chunks on every node and in its engines, and erase their bytes.
+    """Delete and erase chunks on every node, and in its engines.
 
     Select them with one of --model, --tenant, --salt, --label and --all. Pinned chunks and shared prefixes are deleted
     too. The purge is recorded, and absent hosts follow it when they return. The exit code is 0 if all known hosts have

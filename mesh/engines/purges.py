@@ -20,8 +20,8 @@ import msgspec
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.engine_report import PurgeProgress
+from kvmesh.protocol.queries import purge_log
 from kvmesh.protocol.queries.purge_log import (
-    KEPT_MAX,
     Tombstone,
     TombstonesAnswer,
     TombstonesQuery,
@@ -113,8 +113,8 @@ class PurgeFollower:
             self.unfenced += tuple(new)
             self.undropped += tuple(new)
 
-        if len(self._versions) > 2 * KEPT_MAX:
-            self._versions = {id_: self._versions[id_] for id_ in sorted(self._versions)[-KEPT_MAX:]}
+        if len(self._versions) > 2 * purge_log.KEPT_MAX:
+            self._versions = {id_: self._versions[id_] for id_ in sorted(self._versions)[-purge_log.KEPT_MAX :]}
 
     def _before(self, tombstones: Iterable[Tombstone]) -> int:
         """The version up to which the agent's log has none of `tombstones`."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -78,7 +79,7 @@ class ReadRegistry:
 
     def watch_open(self) -> Callable[[], bool]:
         """A function that tells whether the reads from peers that are open now will store no further chunk."""
-        reads = [read for read in self._open if not read.is_from_disk]
+        reads = weakref.WeakSet(read for read in self._open if not read.is_from_disk)  # they have views of the arena
         return lambda: all(read.is_over for read in reads)
 
     def opened(self, read: HolderRead) -> None:

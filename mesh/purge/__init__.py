@@ -1,1 +1,1 @@
-"""Records purges, passes them on, and deletes the chunks that they cover. `log` has the rules."""
+"""Records purges, passes them on, and deletes the chunks that they cover."""

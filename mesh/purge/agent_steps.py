@@ -67,7 +67,8 @@ class AgentSteps:
                 answer = await self._count(query)
             case "forget":
                 self._facts.forget_unconfirmed(query.value or None)
-                answer.away = await self._facts.flush(SAVE_S)
+                answer.is_busy = bool(await self._facts.flush(SAVE_S))
+                answer.away = [str(file.path) for file in self._facts.logs if file.has_failed] + self._held.disks_away()
         return answer
 
     async def _away(self) -> list[str]:

@@ -54,6 +54,7 @@ ENGINES_WAIT_S: Final = 10.0
 """How long a purge waits for engines, once their agent is done."""
 SIMILAR_SHOWN_MAX: Final = 3
 SILENT: Final = "it does not respond at its mesh port, and follows the purge as soon as it does"
+STILL_ERASING: Final = "it is still erasing them, and goes on with that: a longer --timeout waits for it"
 OTHER_PROTOCOL: Final = "it speaks another mesh protocol, and follows the purge once it is upgraded"
 
 
@@ -165,7 +166,7 @@ class _Purge:
             node.unattributed = answer.unattributed
 
         if query.by in ("label", "all") and not (query.is_dry_run or any(node.problem for node in self._nodes(gone))):
-            await self._step("forget", counted)
+            await asyncio.gather(*(self._forget(agent, counted) for agent in self._agents()))
         return self._document(self._nodes(gone), departed, answers.values())
 
     async def _resolve(self) -> Tombstone:
@@ -234,8 +235,14 @@ class _Purge:
 
             node.engines = [f"{engine.name} {engine.reason}" for engine in answer.engines]
             if answer.is_busy:
-                node.problem = "it is still erasing them, and goes on with that: a longer --timeout waits for it"
+                node.problem = STILL_ERASING
             return
+
+    async def _forget(self, agent: Member, tombstone: Tombstone) -> None:
+        while (answer := await self._ask(agent, "forget", tombstone)) and answer.is_busy and not answer.away:
+            if time.monotonic() >= self._ends_s:
+                self._results[agent.name].problem = STILL_ERASING
+                return
 
     # --- asking the nodes ------------------------------------------------------------------------------------------
     def _agents(self) -> list[Member]:

@@ -16,7 +16,6 @@ from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import Namespace, part_key
 from kvmesh.keys.request_chain import repeated_chunks
 from kvmesh.protocol.blobs import check_keys
-from kvmesh.protocol.engine_report import read_report
 from kvmesh.protocol.messages import LoadReport, PromptReport, RequestReport
 from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss, MissReasons
@@ -90,6 +89,7 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
 
 def record_load(context: AgentContext, engine: ProcessId, report: LoadReport) -> None:
     """Record the load of the process `engine`, and the models that it serves."""
+    earlier = context.local.engines.report_of(engine).purges
     context.local.engines.tell(
         engine,
         time.monotonic(),
@@ -104,9 +104,10 @@ def record_load(context: AgentContext, engine: ProcessId, report: LoadReport) ->
         report=report.report,
     )
 
-    decoded = read_report(report.report) if report.report else None
-    if decoded and decoded.purges and decoded.purges.epoch == context.epoch:
-        context.local.purger.note_engine(decoded.purges.fenced)
+    # An engine that was silent may have saved matches before it followed, and only its earlier report shows that.
+    for progress in (earlier, context.local.engines.report_of(engine).purges):
+        if progress is not None and progress.epoch == context.epoch:
+            context.local.purger.note_engine(progress.fenced)
 
 
 def remember_prompt(context: AgentContext, engine: ProcessId, report: PromptReport) -> None:

@@ -74,7 +74,8 @@ def flag_rows(page):
     """The default and the variable in each row of the reference, by flag and section."""
     rows = {}
     for title, section in sections(page, "## (.+)"):
-        for flag, default, variable in re.findall(r"^\| `(--[a-z-]+).* \| (.*) \| (.*) \|$", section, re.MULTILINE):
+        for flag, cells in re.findall(r"^\| `(--[a-z-]+)[^`]*`.*? \| (.*) \|$", section, re.MULTILINE):
+            default, *variable = cells.split(" | ")[1:] or [""]
             rows[flag, title] = {"default": default, "variable": variable}
     return rows
 

@@ -46,7 +46,8 @@ def check_folder(path: Path, size_bytes: int) -> Finding:
 
     data = path / FOLDER / "data"
     if os.path.isfile(data):
-        room_bytes += os.path.getsize(data)
+        status = data.stat()
+        room_bytes += max(status.st_size, status.st_blocks * 512)  # space may be reserved beyond its end
 
     what = f"{path} has room for {room_bytes / GIB:.1f} GiB"
     if room_bytes < size_bytes:

@@ -81,6 +81,7 @@ def open_cases(folder: Path) -> Iterator[list[Case]]:
         patch.setattr(agent_process, "run", lambda *_: None)
         patch.setattr("kvmesh.cli.node_flags.start_logging", lambda *_: None)
         patch.setattr("kvmesh.cli.entry._fail_unexpectedly", _raise)
+        patch.setattr("kvmesh.purge.replication.CATCH_UP_S", 0.0)  # the state folder names a peer that never comes
 
         files = Files(folder)
         yield [files.stored_disk, files.trace, files.request_log, files.config]
@@ -95,6 +96,7 @@ class Files:
             disk = agents.directory / "disk" / "kvmesh"
             shutil.copytree(STORED / f"state-{COMMIT}", agents.directory, dirs_exist_ok=True)
             shutil.copytree(STORED / f"disk-{COMMIT}", disk)
+            shutil.copy(STORED / "purges-1", disk / "purges")
             for folder in (agents.directory, disk.parent, disk):
                 folder.chmod(0o700)
 
@@ -135,7 +137,8 @@ def _changed_lines(choices: Choices, documents: list) -> bytes:
 
 def _read_all_chunks(agents: LocalAgents, disk: Path) -> int:
     """Start an agent on `disk`, and ask for its views. Returns how many chunks it has, whose bytes are checked."""
-    agent = agents.start("a", memory=16 * SPACE.chunk_bytes, disks=(f"{disk}:{DISK_CHUNKS * SPACE.chunk_bytes}",))
+    disks = (f"{disk}:{DISK_CHUNKS * SPACE.chunk_bytes}",)
+    agent = agents.start("a", memory=16 * SPACE.chunk_bytes, disks=disks, insecure=True)  # as the purges were written
     agents.wait_for(lambda: agent.disk.disks[0].state != "loading" and not agent.held.provenance.opening)
 
     for query in (queries.MapQuery(), queries.TopQuery(), queries.NodesQuery(), queries.ProblemsQuery()):

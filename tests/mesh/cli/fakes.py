@@ -192,6 +192,9 @@ class FakeAgentClient:
         self.pinned |= known
         return len(known)
 
+    def _ask(self, _label_copies: object) -> dict[str, Any]:
+        return {"absent": []}
+
     def unpin(self, chain: Sequence[bytes]) -> int:
         known = self.pinned & set(chain)
         self.pinned -= known

@@ -37,7 +37,7 @@ def test_written_chunks_survive_crash(agents: LocalAgents, folder: Path, tmp_pat
     chains = prompts(3)
     tensors = node.fill(chains)
     [disk] = node.agent.disk.disks
-    unfinished = shutil.ignore_patterns(".provenance*")  # a temporary file: it may be renamed during the copy
+    unfinished = shutil.ignore_patterns(".provenance*", ".purges*")  # they may be renamed meanwhile
     disk.writer.submit(lambda: shutil.copytree(folder, tmp_path / "copy", ignore=unfinished)).result()  # between writes
     other = Node(agents, tmp_path / "copy", "b")
     other.wait(lambda stats: stats["disks"][0]["loaded"] == 3 * PROMPT)

@@ -65,16 +65,16 @@ def test_loser_changes_no_file_and_names_the_cause(agents, folder):
 
 
 @pytest.mark.slow  # waits for a sweep
-def test_idle_loser_finds_out_and_drops_what_a_purge_may_have_missed(agents, folder, caplog):
+def test_idle_loser_finds_out_and_keeps_its_memory(agents, folder, caplog):
     [chain] = prompts(1)
     first = Node(agents, folder)
     tensors = first.fill([chain])
     lose_lock(first.agent.disk.disks[0]._volume)
 
     Volume(folder, SIZE, user("second")).close()
-    agents.wait_for(lambda: "so a purge may have missed them" in caplog.text)
+    agents.wait_for(lambda: "has opened it too" in caplog.text)
 
-    assert read(first.mesh, chain, tensors) == 0
+    assert read(first.mesh, chain, tensors) == len(chain)
     assert not first.mesh.purge(all=True)["complete"], "nobody answers for an ordinary disk that it has lost"
 
 

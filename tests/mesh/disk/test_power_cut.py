@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvmesh.disk.disk import Disk
+from kvmesh.disk.holder import NO_AGENT, Claim
 from kvmesh.disk.record import HEAD, Record, pack, unpack_all
 from kvmesh.provenance.fact_log import FactLog
 from kvmesh.store.chunk import Chunk
@@ -359,6 +360,6 @@ async def test_temporary_provenance_of_a_crashed_agent_is_removed(tmp_path):
     (tmp_path / ".provenance.0a1b2c3d").write_text("a customer's label")
 
     with ThreadPoolExecutor(1) as writer:
-        await FactLog(tmp_path / "provenance", writer).read()
+        await FactLog(tmp_path / "provenance", writer, Claim(tmp_path, NO_AGENT)).read()
 
     assert not list(tmp_path.iterdir())

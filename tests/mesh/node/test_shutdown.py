@@ -84,13 +84,13 @@ def test_agent_waits_for_the_provenance_file_that_purges_need(agents, monkeypatc
     may_read = asyncio.Event()
 
     async def read_late(file):
-        if file.path.is_relative_to(node.folders[0]):
+        if file.path == node.folders[0] / "kvmesh/provenance":
             await may_read.wait()
         return await read(file)
 
     monkeypatch.setattr(FactLog, "read", read_late)
     start_with_chunks_in_memory(node)
-    agents.wait_for(lambda: node.agent.disk.usable)
+    agents.wait_for(lambda: node.agent.disk.disks[0].health.is_loaded)
     leaving = send_stop_signal(node, then_s=1)
     assert not leaving.done()
 

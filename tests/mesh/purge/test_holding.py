@@ -99,6 +99,7 @@ def test_reads_in_flight_go_on_and_leave_no_match(pair, agents, monkeypatch, sel
         )
 
     def deliver():
+        monkeypatch.undo()
         while held_back:
             landed, landings, ended = held_back.pop()
             landed(landings)
@@ -314,6 +315,22 @@ def test_engine_is_named_until_it_follows_and_what_it_saves_until_then_is_never_
 
     node.put(late, label="x")
     assert node.get(late) == 4
+
+
+def test_what_a_silent_engine_saves_before_it_follows_is_deleted(agents, impatient, monkeypatch):
+    engine = Engine(node := Node(agents))
+    engine.report()
+    with monkeypatch.context() as patch:
+        patch.setattr("kvmesh.routing.engine_loads.QUEUE_KEPT_S", 0.0)
+        assert not node.mesh.purge(label="x")["complete"]
+    node.put(late := chain(0), label="x")
+
+    engine.follower.poll(node.mesh)
+    engine.follower.fenced(engine.follower.unfenced)
+    engine.report()
+
+    wait_until_erased(node)
+    assert node.count(late) == 0
 
 
 def test_engine_that_the_agent_did_not_know_costs_only_the_latest_matches(agents, monkeypatch):

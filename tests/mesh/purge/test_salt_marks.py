@@ -25,7 +25,8 @@ ACME = SALTS[0]
 
 class Host(Node):
     def __init__(self, agents, attach, name, peer):
-        super().__init__(agents, name, memory=64, join=(peer,))
+        super().__init__(agents, name, memory=64, join=(peer,) if peer in agents.entered else ())
+        self.settings["join"] = (peer,)
         self.engine = Scheduler(attach(name, host_pool("page_first")))
         self.space = self.engine.storage._pools["kv"].space()
 

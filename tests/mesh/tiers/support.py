@@ -82,9 +82,7 @@ class Node:
     def snapshot(self) -> list[Path]:
         """Copy the disks as ``kill -9`` would leave them, and return the copies' folders."""
         crash = next(self._crashes)
-        unfinished = shutil.ignore_patterns(
-            ".provenance*", ".purges*"
-        )  # a temporary file: it may be renamed during the copy
+        unfinished = shutil.ignore_patterns(".provenance*", ".purges*")  # temporary: they may be renamed meanwhile
         return [
             shutil.copytree(folder, folder.with_name(f"{self.name}-{crash}-{index}"), ignore=unfinished)
             for index, folder in enumerate(self.folders)
