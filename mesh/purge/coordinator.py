@@ -211,7 +211,7 @@ class _Purge:
         """Record the purge, and wait for the agents."""
         served = tuple(model for model in counted.served if counted.unattributed or model[0] == counted.value)
         tombstone = replace(counted, served=served)
-        self._log.learn([tombstone, *declarations])
+        self._node.replication.publish([tombstone, *declarations])
 
         waited: set[str] = set()
         await self._take_census([tombstone, *declarations])
