@@ -83,6 +83,7 @@ def purge(
         "unattributed": unattributed,
         "gone": gone or (),
         "gone_ephemeral": gone_ephemeral,
+        "timeout_s": timeout,
     }
 
     with cluster.open() as client:
@@ -95,7 +96,7 @@ def purge(
                 print_note("nothing was deleted")
                 return 1
 
-        result = client.purge(**arguments, timeout_s=timeout)
+        result = client.purge(**arguments)
 
     code = _show(result, selection, dry_run=False, as_json=cluster.as_json, may_be_typo=may_be_typo)
     if not result["recorded"]:

@@ -35,10 +35,17 @@ def check_label(label: str) -> None:
     """Raises `CallerError` if a label is too long, or is not valid text."""
     if not isinstance(label, str) or len(label) > protocol.LABEL_CHARS_MAX:
         raise CallerError(f"label is {label!r}: use a string of at most {protocol.LABEL_CHARS_MAX} characters")
+    check_text("label", label)
+
+
+def check_text(what: str, text: str) -> None:
+    """Raises `CallerError` unless `text` can be sent as UTF-8. The message leaves it out, since a salt is a secret."""
+    if not isinstance(text, str):
+        raise CallerError(f"{what} must be a string, not {type(text).__name__}")
     try:
-        label.encode()
+        text.encode()
     except UnicodeEncodeError:
-        raise CallerError(f"label is {label!r}: it is not valid Unicode") from None
+        raise CallerError(f"{what} is not valid Unicode") from None
 
 
 def slice_numbers(part: Part | None) -> tuple[int, int, int, int] | None:
