@@ -70,7 +70,7 @@ def purge(
     Select them with one of --model, --tenant, --salt, --label and --all. Pinned chunks and shared prefixes are deleted
     too. The purge is recorded, and absent hosts follow it when they return. The exit code is 0 if all known hosts have
     erased the matches, also if nothing matched. It is 1 if nothing matched and the name is a known tenant or salt that
-    another flag selects, and 2 if a host or an engine has yet to follow.
+    another flag selects, and 2 if a host or an engine has yet to follow, or after an error.
     """
     selector = _selector({"model": model, "tenant": tenant, "salt": salt, "label": label, "all": everything or None})
     if not (yes or dry_run) and (cluster.as_json or not sys.stdin.isatty()):
@@ -130,6 +130,7 @@ def _print_counts(document: Document, *, dry_run: bool) -> None:
 
     names = document["confirmed"]
     agents = f"{counted(len(names), 'agent')}: {', '.join(names)}" if names else "no agent"
+    print_line("the purge is recorded")
     print_line(f"{total} deleted")
     _print_wrapped(f"confirmed by {agents}")
 
@@ -169,7 +170,7 @@ def _show(document: Document, selection: str, *, dry_run: bool, as_json: bool, m
 
     if _waits_for_departed(document):
         hosts = counted(len(document["departed"]), "departed host")
-        remedy = "they erase them if they return. If they are gone for good, pass --gone-ephemeral"
+        remedy = "a host erases them if it returns. For hosts that are gone for good, pass --gone-ephemeral"
         print_note(printable(f"{hosts} may still have matches ({listed(document['departed'])}): {remedy}"))
 
     for node in _present(document):
