@@ -50,6 +50,21 @@ def covers(tombstone: Tombstone, space: Namespace, names: Collection[str], salt_
             return tombstone.value == label_tag
 
 
+def read_tombstones(mesh: Mesh, epoch: int, version: int) -> TombstonesAnswer:
+    """The agent's log after `version`, or all of it if `epoch` is not the agent's. Raises `KVMeshError`."""
+    tombstones: list[tuple[int, Tombstone]] = []
+    while True:
+        page = msgspec.convert(mesh._ask(TombstonesQuery(epoch, version)), TombstonesAnswer)  # noqa: SLF001
+        if page.epoch != epoch:
+            tombstones.clear()
+        tombstones += page.tombstones
+        if page.is_last:
+            return msgspec.structs.replace(page, tombstones=tombstones)
+
+        epoch = page.epoch
+        version = page.version
+
+
 class PurgeFollower:
     """One engine's progress through its agent's purge log. The purges before its first `poll` do not concern it."""
 
@@ -69,21 +84,11 @@ class PurgeFollower:
 
         `has_cached`: the engine has served requests. If it has never read the log, any purge there may be later.
         """
-        epoch = self._epoch
-        version = self._version
-        listed: list[tuple[int, Tombstone]] = []
-        while True:
-            page = msgspec.convert(mesh._ask(TombstonesQuery(epoch, version)), TombstonesAnswer)  # noqa: SLF001
-            listed = [*listed, *page.tombstones] if page.epoch == epoch else page.tombstones
-            epoch = page.epoch
-            version = page.version
-            if page.is_last:
-                break
-
+        answer = read_tombstones(mesh, self._epoch, self._version)
         with self._lock:
-            self._take(listed, is_new_agent=epoch != self._epoch, has_cached=has_cached)
-            self._epoch = epoch
-            self._version = version
+            self._take(answer.tombstones, is_new_agent=answer.epoch != self._epoch, has_cached=has_cached)
+            self._epoch = answer.epoch
+            self._version = answer.version
 
     def fenced(self, tombstones: Iterable[Tombstone]) -> None:
         """Record that the engine saves nothing more that these purges cover."""

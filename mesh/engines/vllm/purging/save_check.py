@@ -11,11 +11,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import msgspec
-
+from kvmesh.engines.purges import read_tombstones
 from kvmesh.engines.vllm.purging.fence import Followed
 from kvmesh.engines.vllm.purging.usage import Scope, Selection, Usage
-from kvmesh.protocol.queries.purge_log import Tombstone, TombstonesAnswer, TombstonesQuery
+from kvmesh.protocol.queries.purge_log import Tombstone
 from kvmesh.transport.errors import KVMeshError
 
 if TYPE_CHECKING:
@@ -62,10 +61,5 @@ class BlockSaveCheck:
 
 def _read_log(mesh: Mesh, position: tuple[int, int]) -> tuple[list[Tombstone], tuple[int, int]]:
     """The tombstones after an agent's epoch and a version of its log, and the position after them."""
-    tombstones: list[Tombstone] = []
-    while True:
-        page = msgspec.convert(mesh._ask(TombstonesQuery(*position)), TombstonesAnswer)  # noqa: SLF001
-        tombstones += (tombstone for _, tombstone in page.tombstones)
-        position = page.epoch, page.version
-        if page.is_last:
-            return tombstones, position
+    answer = read_tombstones(mesh, *position)
+    return [tombstone for _, tombstone in answer.tombstones], (answer.epoch, answer.version)
