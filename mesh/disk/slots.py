@@ -13,7 +13,6 @@ import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
 
 from kvmesh.disk.holder import DiskUser, read_users
 from kvmesh.disk.mounts import mount_of
@@ -22,14 +21,6 @@ from kvmesh.settings import SLOT
 from kvmesh.transport.errors import SettingsError
 
 log = logging.getLogger(__name__)
-
-
-class Slot(NamedTuple):
-    """A slot that an agent has opened, so that it may have chunks."""
-
-    path: Path
-    users: list[DiskUser]
-    """The agents that have opened it, the latest last. Empty if they are unknown."""
 
 
 def open_slot(root: Path, size_bytes: int, agent: DiskUser, may_be_dead: Callable[[str], bool]) -> Volume:
@@ -62,18 +53,18 @@ def open_slot(root: Path, size_bytes: int, agent: DiskUser, may_be_dead: Callabl
         raise SettingsError(f"--disk {root / SLOT}: {why_unusable(error, size_bytes)}") from None
 
 
-def read_slots(root: Path) -> list[Slot]:
-    """The slots in `root` that may have chunks. Raises `OSError`."""
-    slots = []
+def count_slots(root: Path) -> int:
+    """How many slots in `root` may have chunks. Raises `OSError`."""
+    count = 0
     for path in _slot_paths(root):
         try:
             (path / FOLDER / "data").stat()
-            slots.append(Slot(path, read_users(path / FOLDER)))
         except (FileNotFoundError, NotADirectoryError):
             continue
         except PermissionError:
-            slots.append(Slot(path, []))
-    return slots
+            pass  # another user's slot
+        count += 1
+    return count
 
 
 def _open_free_slot(paths: list[Path], size_bytes: int, agent: DiskUser) -> Volume | None:

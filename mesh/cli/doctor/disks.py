@@ -9,7 +9,7 @@ from typing import Final
 
 from kvmesh.cli.doctor.finding import Finding
 from kvmesh.disk.mounts import MOUNTS, Mount, mount_of
-from kvmesh.disk.slots import read_slots
+from kvmesh.disk.slots import count_slots
 from kvmesh.disk.volume import FOLDER
 from kvmesh.settings import has_slots
 from kvmesh.transport.limits import GIB
@@ -79,7 +79,7 @@ def check_file_system(path: str, mounts: Path = MOUNTS, *, is_slot: bool = False
 
 def _check_room_for_a_slot(root: Path, room_bytes: int, size_bytes: int) -> Finding:
     try:
-        count = len(read_slots(root))
+        count = count_slots(root)
     except OSError as error:
         return Finding("disk", "problem", f"{root} cannot be listed: {error.strerror}", "give it to the agent's user")
 
