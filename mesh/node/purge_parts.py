@@ -10,8 +10,8 @@ from typing import Final
 from kvmesh.disk.disk import Disk
 from kvmesh.disk.volume import FOLDER
 from kvmesh.fetch.read import ReadRegistry
-from kvmesh.node.engine_purges import EnginePurges
 from kvmesh.node.process import MeshProcess
+from kvmesh.node.purge_followers import PurgeFollowers
 from kvmesh.provenance.fact_log import FactLog
 from kvmesh.purge.agent_steps import AgentSteps
 from kvmesh.purge.custodies import DiskCustodies, custodies_of
@@ -44,7 +44,7 @@ class PurgeParts:
         self._disks = disks
         self._are_ephemeral = are_ephemeral
 
-        followers = EnginePurges(engines, node.purges.log, node.epoch)
+        followers = PurgeFollowers(engines, node.purges.log, node.epoch)
         self.purger = NodePurger(node.purges.log, held, prompts, followers.fenced_version, reads.watch_open)
         self.custodies = DiskCustodies(disks, node.purges, node.discovery, are_ephemeral=are_ephemeral)
         self.steps = AgentSteps(held, self.purger, self.custodies, followers.lagging, tenant_names)

@@ -303,10 +303,9 @@ class _Purge:
             if custody.agent not in gone:
                 nodes[custody.agent] = NodePurge(custody.agent, problem=self._absence(custody))
 
-        own_name = self._node.discovery.identity.name
-        return [nodes[name] for name in sorted(nodes)] or [
-            NodePurge(own_name, problem="it knows no agent", is_agent=False)
-        ]
+        if not nodes:
+            return [NodePurge(self._node.discovery.identity.name, problem="it knows no agent", is_agent=False)]
+        return [nodes[name] for name in sorted(nodes)]
 
     def _absence(self, custody: Custody) -> str:
         member = self._node.discovery.member(custody.agent)

@@ -15,7 +15,7 @@ from kvmesh.purge.matching import SERVER_LAYOUTS
 from kvmesh.routing.engine_loads import EngineLoads
 
 
-class EnginePurges:
+class PurgeFollowers:
     """The engines of the agent with this `epoch`."""
 
     def __init__(self, engines: EngineLoads, log: PurgeLog, epoch: int) -> None:
@@ -31,6 +31,7 @@ class EnginePurges:
 
     def lagging(self, tombstone: Tombstone) -> list[LaggingEngine]:
         """The engines whose own caches may still have matches."""
+        version = self._log.version_of(tombstone)
         lagging = {}
         for engine in self._engines.running(time.monotonic()):
             progress = engine.report.purges
@@ -42,9 +43,7 @@ class EnginePurges:
                 if _may_have_matches(tombstone, spaces, engine.report):
                     reason = "has a connector that follows no purges: empty its cache, and repeat the purge"
                     lagging[engine.name] = LaggingEngine(engine.name, reason, follows=False)
-            elif progress.epoch != self._epoch or min(progress.fenced, progress.dropped) < self._log.version_of(
-                tombstone
-            ):
+            elif progress.epoch != self._epoch or min(progress.fenced, progress.dropped) < version:
                 reason = "has yet to drop them from its own cache, and will by itself: SGLang does when it is idle"
                 lagging.setdefault(engine.name, LaggingEngine(engine.name, reason, follows=True))
         return list(lagging.values())
@@ -62,7 +61,8 @@ def _may_have_matches(tombstone: Tombstone, spaces: dict[str, Namespace], report
 
     cached = {name: space for name, space in spaces.items() if space.layout.startswith(SERVER_LAYOUTS)}
     if tombstone.by == "model":
-        return tombstone.value in cached or any(tombstone.names_model(s.model, s.revision) for s in cached.values())
+        is_named = any(tombstone.names_model(space.model, space.revision) for space in cached.values())
+        return is_named or tombstone.value in cached
     if tombstone.by == "tenant":
         return any(tag_of(space.tenant) == tombstone.value for space in cached.values())
     return bool(cached)
