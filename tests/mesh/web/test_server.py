@@ -105,6 +105,23 @@ def test_process_becomes_ready_once_synced_and_stays_ready_barring_a_fault() -> 
     assert not Health(FakeDiscovery(), str, joins=False).unready()  # type: ignore[arg-type]
 
 
+def test_router_goes_on_looking_for_engines_after_the_last_older_agent_has_left(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("kvmesh.web.health.time", clock)
+    agent = SimpleNamespace(role="agent", state="alive", protocol_version=1)
+    mesh = FakeDiscovery()
+    mesh.members = lambda: [SimpleNamespace(role="router", state="alive", protocol_version=2), agent]
+    health = Health(mesh, str, joins=True)
+    assert "lower mesh protocol" in health.unready()
+
+    clock.monotonic = lambda: 600.0
+    agent.protocol_version = 2
+    assert "still looking" in health.unready()
+
+    clock.monotonic = lambda: 602.0
+    assert not health.unready()
+
+
 def test_rejected_join_blocks_readiness_only_until_the_process_is_first_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.health.LEARNING_S", 0.0)
     health = Health(mesh := FakeDiscovery(), str, joins=True)  # type: ignore[arg-type]
