@@ -22,6 +22,8 @@ from kvmesh.routing.reported_prompts import ReportedPrompts
 from kvmesh.tiers.held_chunks import HeldChunks
 
 PEEK_S: Final = 1.0
+PEERS_WAIT_S: Final = 1.0
+"""How long a starting agent lets its clients wait for the logs of its peers."""
 
 
 class PurgeParts:
@@ -59,6 +61,11 @@ class PurgeParts:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(PEEK_S):
                 await asyncio.gather(*map(self._replication.read, files))
+
+    async def hear_peers(self) -> None:
+        """Get the peers' logs while the memory is empty, for the same reason."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._replication.catch_up(), PEERS_WAIT_S)
 
     async def open_provenance(self, file: FactLog, chunks: Iterable[bytes] | None = None) -> None:
         """See `Provenance.open`."""

@@ -366,3 +366,23 @@ def test_server_whose_connector_follows_no_purges_is_named_if_it_may_have_matche
     result = node.mesh.purge(**selection)
 
     assert (result["complete"], len(result["nodes"][0]["engines"])) == (not is_named, is_named)
+
+
+def test_new_agent_keeps_what_it_stores_right_after_its_start(agents, monkeypatch):
+    first = Node(agents, "a", ())
+    first.mesh.purge(all=True)
+    send = replication.LogReplication._send
+
+    async def send_late(self, peer):
+        await asyncio.sleep(0.2)
+        await send(self, peer)
+
+    monkeypatch.setattr(replication.LogReplication, "_send", send_late)
+    monkeypatch.setattr("kvmesh.node.purge_parts.PEERS_WAIT_S", 10.0)
+    new = Node(agents, "b", (), join=("a",))
+    new.put(keys := chain(0))
+
+    purges = new.agent.purges.purger
+    log = new.agent.node.purges.log
+    agents.wait_for(lambda: log.tombstones and not any(map(purges.is_busy, log.tombstones.values())))
+    assert new.count(keys) == 4
