@@ -20,6 +20,7 @@ from typing import Final
 
 from kvmesh.disk.batches import WRITE_BYTES_MAX, WRITE_CHUNKS_MAX, WRITE_SHARE_MAX, batched
 from kvmesh.disk.disk import DISK_END_S, Disk
+from kvmesh.disk.write_queue import WriteQueue
 from kvmesh.store.arena import Arena
 from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
@@ -48,9 +49,9 @@ class Offloader:
         self._arena = arena
         self._store = store
 
-        self._unplaced: dict[bytes, None] = {}
+        self._unplaced = WriteQueue()
         """Chunks that wait to be assigned to a disk."""
-        self._queues: dict[Disk, dict[bytes, None]] = {disk: {} for disk in disks}
+        self._queues = {disk: WriteQueue() for disk in disks}
         self._writing: dict[Disk, set[bytes]] = {}
         self._refused_by: dict[bytes, set[Disk]] = {}
         self._given_bytes: Counter[Disk] = Counter()
@@ -69,16 +70,17 @@ class Offloader:
         """The number of queued chunks whose write has not started."""
         return len(self._unplaced) + sum(map(len, self._queues.values()))
 
-    def waiting_for(self, disk: Disk) -> int:
-        """The number of queued chunks that may need room on `disk`."""
-        return len(self._unplaced) + len(self._queues[disk])
+    def room_bytes(self, disk: Disk, chunk_bytes: int) -> int:
+        """The free space of `disk` for chunks of this size, once the chunks that may go there are written. Negative if
+        those evict others. Smaller chunks also fit into holes that are too small for these."""
+        queues = self._unplaced, self._queues[disk]
+        extents = disk.index.extents
+        in_all_holes = extents.free_bytes - sum(queue.size_bytes() for queue in queues)
+        in_large_holes = extents.usable_bytes(chunk_bytes) - sum(queue.size_bytes(chunk_bytes) for queue in queues)
+        return min(in_all_holes, in_large_holes)
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._unplaced or any(self._is_due(key, disk) for disk in self._disks)
-
-    def is_waiting(self, key: bytes) -> bool:
-        """Whether a chunk is queued, and has no extent on a disk yet."""
-        return key in self._unplaced or any(key in queue for queue in self._queues.values())
 
     def add(self, key: bytes, *, avoided: Collection[Disk] = ()) -> None:
         """Queue a chunk in memory for writing, unless a disk has it. `avoided`: disks that have no room for it."""
@@ -86,7 +88,7 @@ class Offloader:
         if chunk is None or key in self or not self._is_storable(chunk):
             return
 
-        self._unplaced[key] = None
+        self._unplaced.add(chunk)
         if avoided:
             self._refused_by[key] = set(avoided)
         if self._timer is None:
@@ -97,9 +99,7 @@ class Offloader:
         self._refused_by.pop(key, None)
         was_waiting = False
         for queue in (self._unplaced, *self._queues.values()):
-            if key in queue:
-                del queue[key]
-                was_waiting = True
+            was_waiting |= queue.discard(key)
         return was_waiting
 
     async def finish(self, keys: Sequence[bytes], within_s: float) -> None:
@@ -129,8 +129,7 @@ class Offloader:
 
         usable = [disk for disk in self._disks if disk.takes_chunks]
         for disk in self._queues.keys() - usable:
-            self._unplaced |= self._queues[disk]
-            self._queues[disk].clear()
+            self._queues[disk].move_to(self._unplaced)
 
         # A loading disk may already hold these chunks, so wait for it, except at shutdown.
         is_stopping = self._ends_s is not None
@@ -152,7 +151,7 @@ class Offloader:
     def _place_some(self, usable: Sequence[Disk], count: int) -> None:
         for key in list(itertools.islice(self._unplaced, count)):
             for chunk in self._prefix_first(key, self._unplaced, set()):
-                del self._unplaced[chunk.key]
+                self._unplaced.discard(chunk.key)
                 refusing = self._refused_by.get(chunk.key, ())
                 self._place(chunk, [disk for disk in usable if disk not in refusing])
 
@@ -180,7 +179,8 @@ class Offloader:
             writes, key=lambda disk: (disk.loaded_bytes + self._given_bytes[disk] + sizes[disk]) / disk.size_bytes
         )
         self._given_bytes[target] += sizes[target]
-        self._queues[target].update(dict.fromkeys(queued.key for queued in reversed(writes[target])))
+        for queued in reversed(writes[target]):
+            self._queues[target].add(queued)
 
     def _with_prefix(self, chunk: Chunk, disk: Disk) -> list[Chunk]:
         """The chunks to write if `chunk` goes to `disk`: itself, then its ancestors that only other disks have.
@@ -218,7 +218,7 @@ class Offloader:
         finally:
             del self._workers[disk]
 
-    def _most_urgent(self, queue: dict[bytes, None]) -> list[Chunk]:
+    def _most_urgent(self, queue: WriteQueue) -> list[Chunk]:
         """The next chunks of `queue` to write, each preceded by its queued ancestors.
 
         Prefers chunks that are about to be evicted from memory. If there are none, takes the oldest in the queue.
@@ -233,7 +233,7 @@ class Offloader:
     async def _write(self, keys: Sequence[bytes], disk: Disk) -> None:
         chunks = [chunk for chunk in map(self._store.begin_copy, keys) if chunk is not None]
         for key in keys:
-            del self._queues[disk][key]
+            self._queues[disk].discard(key)
 
         self._writing[disk] = set(keys)
         try:
@@ -254,7 +254,7 @@ class Offloader:
                 self._refused_by.setdefault(chunk.key, set()).add(disk)
             self.add(chunk.key)
 
-    def _prefix_first(self, key: bytes, among: dict[bytes, None], met: set[bytes]) -> list[Chunk]:
+    def _prefix_first(self, key: bytes, among: WriteQueue, met: set[bytes]) -> list[Chunk]:
         """The in-memory chunk `key` and its ancestors, in prompt order.
 
         The walk towards the root stops at the first chunk that is not in `among`, or is already in `met` (visited).

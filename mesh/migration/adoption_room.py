@@ -28,17 +28,18 @@ class Fit(NamedTuple):
 
 
 def fitting_chunks(
-    store: Store, offer: AdoptQuery, is_held: Callable[[bytes], object], now: float, *, pending_bytes: int = 0
+    store: Store, offer: AdoptQuery, is_held: Callable[[bytes], object], now: float, *, room_bytes: int | None = None
 ) -> Fit:
-    """The offered chunks that fit without evicting one that is worth more. `pending_bytes`: the size of earlier chunks
-    that are still queued for writing to `store`."""
+    """The offered chunks that fit without evicting one that is worth more. `room_bytes`: the free space for them, if
+    earlier chunks are still queued for writing to `store`."""
     order = store.order
     offered_keys = {offered.key for offered in offer.chunks}
     others = (chunk for chunk in order.victims(offer.parent) if chunk.key not in offered_keys)
     candidates = _with_gains(others, offer.chunk_bytes)
     bound_s = offer.evicts_idle_s
 
-    room_bytes = store.extents.usable_bytes(offer.chunk_bytes) - pending_bytes
+    if room_bytes is None:
+        room_bytes = store.extents.usable_bytes(offer.chunk_bytes)
     added_bytes = 0
     freed_bytes: Counter[Tenant] = Counter()
     victims: list[Chunk] = []

@@ -35,7 +35,7 @@ END
 }
 
 prepare_build
-install_debian systemd,udev,dbus,passwd,ibverbs-providers,ibverbs-utils,xfsprogs,e2fsprogs,dmsetup
+install_debian systemd,udev,dbus,passwd,ibverbs-providers,ibverbs-utils,xfsprogs,e2fsprogs,dmsetup,samba,cifs-utils
 install_kernel
 install_python
 install_kvmesh

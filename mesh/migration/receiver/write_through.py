@@ -47,17 +47,10 @@ class WriteThrough:
         """The disks that suit the current offer less than another one."""
         self._behind: deque[tuple[Chunk, bool]] = deque()
         """The chunks of `write_behind` that wait for their write, each with whether it is held in memory."""
-        self._behind_bytes = 0
 
     def free_bytes(self, chunk_bytes: int) -> int:
         """The free space of the disks for chunks of this size, once their queues are written."""
-        free_bytes = sum(disk.index.extents.usable_bytes(chunk_bytes) for disk in self._disk.usable)
-        queued = [chunk for chunk in self._passing if self._disk.offloader.is_waiting(chunk.key)]
-
-        # `_behind` may be all of memory, which is too much to look through for each offer.
-        waiting = min(self._disk.offloader.waiting - len(queued), len(self._behind))
-        behind_bytes = self._behind_bytes * waiting // max(1, len(self._behind))
-        return max(0, free_bytes - _extent_bytes(queued) - behind_bytes)
+        return sum(max(0, self._disk.offloader.room_bytes(disk, chunk_bytes)) for disk in self._disk.usable)
 
     async def prepare(self, offer: AdoptQuery, now: float, on_saving: OnSaving) -> Fit:
         """Make room in memory for as much of an offer as fits there and on a disk. Raises `TimeoutError` if the disks
@@ -92,7 +85,6 @@ class WriteThrough:
 
         for chunk in filter(None, map(self._store.begin_copy if holds else self._store.get, queued)):
             self._behind.append((chunk, holds))
-            self._behind_bytes += page_aligned(chunk.size_bytes)
 
     def _queue_writes(self, offer: AdoptQuery, keys: Sequence[bytes], now: float) -> None:
         """Queue those chunks of an offer, `keys`, that have arrived and fit on a disk.
@@ -126,7 +118,6 @@ class WriteThrough:
                 return
 
             self._behind.popleft()
-            self._behind_bytes -= page_aligned(chunk.size_bytes)
             if is_held:
                 self._store.end_copy(chunk)
 
@@ -159,8 +150,8 @@ class WriteThrough:
     def _fits(self, offer: AdoptQuery, is_held: Callable[[bytes], object], now: float) -> dict[Disk, Fit]:
         fits = {}
         for disk in self._disk.usable:
-            pending_bytes = self._disk.offloader.waiting_for(disk) * page_aligned(offer.chunk_bytes)
-            fits[disk] = fitting_chunks(disk.index, offer, is_held, now, pending_bytes=pending_bytes)
+            room_bytes = self._disk.offloader.room_bytes(disk, offer.chunk_bytes)
+            fits[disk] = fitting_chunks(disk.index, offer, is_held, now, room_bytes=room_bytes)
         return fits
 
     async def _save_victims(self, count: int, chunk_bytes: int, bound_s: float, on_saving: OnSaving) -> None:
@@ -199,10 +190,6 @@ class WriteThrough:
     def _needs_write(self, chunk: Chunk) -> bool:
         """Whether a chunk is only in memory, may be used again, and is of a kind that disks take."""
         return self._disk.is_storable(chunk) and not (self._disk.is_obsolete(chunk) or self._disk.get(chunk.key))
-
-
-def _extent_bytes(chunks: Iterable[Chunk]) -> int:
-    return sum(page_aligned(chunk.size_bytes) for chunk in chunks)
 
 
 def _largest_bytes(chunks: Iterable[Chunk]) -> int:

@@ -22,6 +22,7 @@ from tests.mesh.tiers.drains import (
     store_conversations,
 )
 from tests.mesh.tiers.support import SPACE
+from tests.support.content import space_of
 
 __all__ = ["start"]
 
@@ -198,3 +199,26 @@ def test_chunk_on_disk_waits_for_memory_that_other_offers_hold(start):
 
     assert not offered_from_disk
     assert keys_on([cache, peer]) == own | keys
+
+
+@pytest.mark.parametrize("ratio", [1, 5, 16])
+def test_drain_of_mixed_sizes_evicts_about_its_own_size_from_a_full_and_slow_disk(start, monkeypatch, ratio):
+    peer = start("peer", (768,), memory=512)
+    fill(peer, 768, SEEDS, age_s=1000)
+    peer.agents.do(lambda: peer.agent.store.delete(set(peer.agent.store.order.chunks)))  # as after a restart
+
+    host = start("host", memory=256)
+    windows = replace(space_of(ratio * SPACE.chunk_bytes), model="windows")
+    keys = fill(host, 4, SEEDS, windows) | fill(host, 128, SEEDS)
+
+    def write(volume, at, view, real=Volume.write):
+        time.sleep(0.05)
+        return real(volume, at, view)
+
+    monkeypatch.setattr(Volume, "write", write)
+    before = peer.disk()["evicted"]
+    report = host.mesh.drain(timeout_s=30)
+    peer.settle()
+
+    assert all(map(peer.agent.disk.get, keys))
+    assert (peer.disk()["evicted"] - before) * SPACE.chunk_bytes <= 1.25 * report["bytes"]
