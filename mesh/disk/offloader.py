@@ -5,7 +5,12 @@ prompt from its start. A chunk that is evicted before it is written is lost, and
 
 A chunk goes to the disk of its parent, so a conversation stays on one disk and survives the loss of any other. Where a
 chain begins or branches, it goes to the disk with the fewest bytes assigned relative to its size, counting the prefix
-that it would need there. That prefix is copied, so a shared system prompt is on each disk. Runs on the event loop.
+that it would need there. That prefix is copied, so a shared system prompt is on each disk.
+
+A *spare* chunk is one that the admission policy has not selected. It takes only free space, waits until a disk has
+nothing else to write, and is that disk's first victim until it is used again. So it costs other chunks nothing.
+
+Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -52,6 +57,10 @@ class Offloader:
         self._unplaced = WriteQueue()
         """Chunks that wait to be assigned to a disk."""
         self._queues = {disk: WriteQueue() for disk in disks}
+        self._spare: set[bytes] = set()
+        """The spare chunks, until they are written."""
+        self._idle_work = WriteQueue()
+        """Those of them that are in no other queue yet."""
         self._writing: dict[Disk, set[bytes]] = {}
         self._refused_by: dict[bytes, set[Disk]] = {}
         self._given_bytes: Counter[Disk] = Counter()
@@ -63,7 +72,7 @@ class Offloader:
     @property
     def unwritten(self) -> int:
         """The number of chunks queued or being written. At 0, every chunk selected for offloading survives a crash."""
-        return self.waiting + sum(map(len, self._writing.values()))
+        return self.waiting + len(self._idle_work) + sum(map(len, self._writing.values()))
 
     @property
     def waiting(self) -> int:
@@ -84,6 +93,8 @@ class Offloader:
 
     def add(self, key: bytes, *, avoided: Collection[Disk] = ()) -> None:
         """Queue a chunk in memory for writing, unless a disk has it. `avoided`: disks that have no room for it."""
+        self._spare.discard(key)
+        self._idle_work.discard(key)
         chunk = None if self._is_written(key) else self._store.get(key)
         if chunk is None or key in self or not self._is_storable(chunk):
             return
@@ -91,16 +102,25 @@ class Offloader:
         self._unplaced.add(chunk)
         if avoided:
             self._refused_by[key] = set(avoided)
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_soon(self._place_all)
+        self._place_soon()
+
+    def add_spare(self, chunk: Chunk) -> None:
+        """Queue a spare chunk that has just entered memory, if a disk has free space."""
+        if any(disk.index.extents.free_bytes >= chunk.size_bytes and not disk.is_out for disk in self._disks):
+            self._spare.add(chunk.key)
+            self._idle_work.add(chunk)
+            self._place_soon()
 
     def discard(self, key: bytes) -> bool:
-        """Remove a chunk from all write queues. Returns whether it was queued."""
+        """Remove a chunk from all write queues. Returns whether it was queued, and not as a spare one."""
         self._refused_by.pop(key, None)
         was_waiting = False
-        for queue in (self._unplaced, *self._queues.values()):
+        for queue in (self._idle_work, self._unplaced, *self._queues.values()):
             was_waiting |= queue.discard(key)
-        return was_waiting
+
+        was_spare = key in self._spare
+        self._spare.discard(key)
+        return was_waiting and not was_spare
 
     async def finish(self, keys: Sequence[bytes], within_s: float) -> None:
         """At shutdown, write `keys` (most valuable first) for up to `within_s` seconds."""
@@ -121,6 +141,10 @@ class Offloader:
 
         self._ends_s = 0.0  # no further write starts
 
+    def _place_soon(self) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_soon(self._place_all)
+
     def _place_all(self) -> None:
         """Assign the waiting chunks to disks, and start the disks' writers."""
         if self._timer is not None:
@@ -134,14 +158,28 @@ class Offloader:
         # A loading disk may already hold these chunks, so wait for it, except at shutdown.
         is_stopping = self._ends_s is not None
         can_place = bool(usable) and (is_stopping or not any(disk.is_loading for disk in self._disks))
+        if can_place and not (is_stopping or self._unplaced or all(self._queues[disk] for disk in usable)):
+            self._release_spare(usable)
         if can_place:
             count = len(self._unplaced) if is_stopping else PLACED_AT_ONCE
             self._place_some(usable, count)
         self._start_writers(usable)
 
-        if self.waiting and not is_stopping and not all(disk.is_out for disk in self._disks):
-            delay_s = 0.0 if can_place and self._unplaced else RETRY_S
+        if (self.waiting or self._idle_work) and not is_stopping and not all(disk.is_out for disk in self._disks):
+            delay_s = 0.0 if can_place and (self._unplaced or not self.waiting) else RETRY_S
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._place_all)
+
+    def _release_spare(self, usable: Sequence[Disk]) -> None:
+        """Queue one batch of spare chunks for the disks that have room for them, and drop those that fit nowhere."""
+        oldest = [self._store.order.chunks[key] for key in itertools.islice(self._idle_work, WRITE_CHUNKS_MAX)]
+        for chunk in next(batched(oldest, _size_of, WRITE_CHUNKS_MAX, WRITE_BYTES_MAX), ()):
+            full = {disk for disk in usable if self.room_bytes(disk, chunk.size_bytes) < chunk.size_bytes}
+            if len(full) == len(usable):
+                self.discard(chunk.key)
+            else:
+                self._idle_work.discard(chunk.key)
+                self._unplaced.add(chunk)
+                self._refused_by[chunk.key] = full
 
     def _start_writers(self, usable: Sequence[Disk]) -> None:
         for disk in usable:
@@ -157,10 +195,10 @@ class Offloader:
 
     def _place(self, chunk: Chunk, disks: Sequence[Disk]) -> None:
         """Queue a chunk for one of `disks`, with the part of its prefix that must be copied there."""
-        if not disks:
+        if not disks and chunk.key not in self._spare:
             self.lost += 1
         if not disks or self._is_written(chunk.key):
-            self._refused_by.pop(chunk.key, None)
+            self.discard(chunk.key)
             return
 
         # The chain branches if the parent has another child. The count in memory includes `chunk` itself, hence > 1.
@@ -218,6 +256,9 @@ class Offloader:
         finally:
             del self._workers[disk]
 
+        if self._idle_work:
+            self._place_all()
+
     def _most_urgent(self, queue: WriteQueue) -> list[Chunk]:
         """The next chunks of `queue` to write, each preceded by its queued ancestors.
 
@@ -243,7 +284,14 @@ class Offloader:
             for chunk in chunks:
                 self._store.end_copy(chunk)
 
+        spare = [chunk.key for chunk in chunks if chunk.key in self._spare]
+        disk.index.order.demote([key for key in reversed(spare) if disk.has(key)])
+
         for chunk in chunks:
+            if chunk.key in self._spare:
+                self.discard(chunk.key)
+                continue
+
             if chunk.key in written or chunk.doomed:
                 self._refused_by.pop(chunk.key, None)
                 if self._ends_s is not None:

@@ -65,19 +65,6 @@ def _evictions(state: ClusterState) -> Iterator[Problem]:
         yield problem("evictions", [node for node, tokens in evicted.items() if tokens], evidence, remedy, alerts=False)
 
 
-def _idle_disks(state: ClusterState) -> Iterator[Problem]:
-    for node, stats in state.stats.items():
-        if idle := stats.disk.idle:
-            missed = counted(idle["missed_chunks"], "evicted chunk")
-            evidence = f"recent requests missed {missed} while the disks were {idle['free_share']:.0%} empty"
-
-            wear = f"{size_text(idle['bytes_a_day'])} a day, {idle['writes_a_day']:,.1f} times the disks' size"
-            remedy = f"--disk-write all keeps them, but would write {wear}"
-            if not any(disk.is_slot for disk in stats.disk.disks):
-                remedy += "; most drives are rated for once a day"
-            yield problem("disk_idle", [node], evidence, remedy, alerts=False)
-
-
 def _disks(state: ClusterState) -> Iterator[Problem]:
     for node, stats in state.stats.items():
         yield from filter(None, (disk_problem(node, disk) for disk in stats.disk.disks))
@@ -168,4 +155,4 @@ def _gpu_copies(state: ClusterState) -> Iterator[Problem]:
             yield problem("gpu_copies_slow", [node], evidence, remedy, alerts=False)
 
 
-RULES: Final = (_small_memory, _evictions, _idle_disks, _disks, _full_indexes, _rdma, _gpu_copies)
+RULES: Final = (_small_memory, _evictions, _disks, _full_indexes, _rdma, _gpu_copies)

@@ -16,7 +16,6 @@ import msgspec
 from kvmesh.protocol.responses.agent_stats import (
     CopyFallback,
     EngineProcess,
-    IdleDisks,
     PinnedShare,
     RdmaStats,
     RecentTokens,
@@ -72,7 +71,6 @@ class ReportedDisk(msgspec.Struct, frozen=True):
 
 class _Disks(msgspec.Struct, frozen=True):
     disks: tuple[ReportedDisk, ...] = ()
-    idle: IdleDisks | None = None
 
 
 class _Gpu(msgspec.Struct, frozen=True):

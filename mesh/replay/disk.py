@@ -36,9 +36,12 @@ class SimulatedDisk:
                 self._keys.move_to_end(key)
 
     def evicted(self, key: bytes) -> None:
-        """Record that memory has evicted a chunk, and write it if it is admitted."""
+        """Record that memory has evicted a chunk, and write it if it is admitted, or else into free space."""
         if self._asked is None or self._asked.is_wanted(key):
             self.write(key)
+        elif key not in self._keys and len(self._keys) < self._capacity_chunks:
+            self.write(key)
+            self._keys.move_to_end(key, last=False)
 
     def write(self, key: bytes) -> None:
         """Store a chunk, unless the disk has it."""

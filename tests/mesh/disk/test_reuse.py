@@ -1,13 +1,13 @@
-"""``--disk-write asked`` counts requests on all nodes, and says when ``all`` would do better."""
+"""``--disk-write asked`` counts requests on all nodes, and gives a disk's free space to the other chunks."""
 
 from dataclasses import replace
 
 import pytest
 
-from kvmesh.disk.advice import DAY_S, FADE_S, AdmissionAdvice
-from tests.mesh.cli.fakes import Cli
+from tests.mesh.disk.support import hold
 from tests.mesh.tiers.drains import wait_for_indexes
 from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.support import content
 
 
 def request(node, keys, *, is_reported=False):
@@ -29,6 +29,7 @@ def request(node, keys, *, is_reported=False):
 def test_third_turn_hits_wherever_the_first_two_ran(agents, first_host, is_reported):
     a = Node(agents, "a", (), memory=16 if first_host == "evicts" else 128)
     b = Node(agents, "b", (256,), join=("a",), disk_write="asked")
+    b.turn_over(256, first=3000)
     prompts = [chain(seed) for seed in range(25)]
     wait_for_indexes([a, b])
     for keys in prompts:
@@ -42,7 +43,7 @@ def test_third_turn_hits_wherever_the_first_two_ran(agents, first_host, is_repor
 
     assert not any(request(b, keys, is_reported=is_reported) for keys in prompts)
     b.turn_over(16, first=2000)
-    assert b.disk()["written"] == 100
+    assert b.disk()["written"] == 256 + 100
     assert [b.get(keys) for keys in prompts] == [4] * 25
 
 
@@ -56,29 +57,45 @@ def test_tails_are_not_written_even_if_retained_or_at_shutdown(agents):
     assert (node.count(keys), node.count(chain(1))) == (0, 4)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("command", [("top", "--once"), ("top", "--once", "--by", "disk"), ("doctor",)], ids=" ".join)
-@pytest.mark.parametrize(
-    ("disk_write", "memory", "is_named"), [("asked", 16, True), ("asked", 64, False), ("all", 16, False)]
-)
-def test_misses_beside_an_idle_disk_name_the_flag(agents, capsys, monkeypatch, command, disk_write, memory, is_named):
-    node = Node(agents, disks=(512,), disk_write=disk_write, memory=memory)
-    for seed in [*range(12)] * 2:
-        request(node, chain(seed))
-
-    shown = " ".join(Cli(capsys, monkeypatch)(*command, "--agent", node.mesh.socket).out.split())
-    assert ("--disk-write all keeps them, but would write" in shown) == is_named
+@pytest.mark.parametrize("disks", [(128,), (64, 64)], ids=str)
+def test_second_pass_over_more_than_the_memory_hits_on_an_empty_disk(agents, disks):
+    node = Node(agents, disks=disks, disk_write="asked")
+    passes = [sum(request(node, chain(seed)) for seed in range(16)) for _ in range(2)]
+    assert passes == [0, 64]
 
 
-def test_advice_has_the_wear_and_ends_with_the_misses_or_the_room():
-    advice = AdmissionAdvice(0.0)
-    for second in range(1, 601):
-        advice.stored(1000)
-        advice.missed(1, True)
-        advice.fade(second)
+@pytest.mark.parametrize("is_reported", [False, True], ids=["get", "engine's report"])
+def test_prompts_that_came_once_neither_wear_a_full_disk_nor_displace_reused_ones(agents, is_reported):
+    node = Node(agents, disks=(32,), disk_write="asked")
+    reused = [chain(seed) for seed in range(8)]
+    for keys in reused[:4]:
+        for _ in range(2):
+            request(node, keys, is_reported=is_reported)
 
-    assert advice.document(500 * DAY_S, 400 * DAY_S)["writes_a_day"] == pytest.approx(2, rel=0.01)
-    assert advice.document(500 * DAY_S, 50 * DAY_S) is None
+    node.turn_over(128)
+    assert (node.disk()["written"], node.disk()["evicted"], node.mesh.stats()["disk"]["lost_chunks"]) == (32, 0, 0)
 
-    advice.fade(5 * FADE_S)
-    assert advice.document(500 * DAY_S, 400 * DAY_S) is None
+    for keys in reused[4:]:
+        for _ in range(2):
+            request(node, keys, is_reported=is_reported)
+    node.turn_over(16, first=2000)
+    assert [node.count(keys) for keys in reused] == [4] * 8
+
+
+def test_reused_prompt_is_written_ahead_of_those_that_came_once(agents, monkeypatch):
+    node = Node(agents, disks=(1024,), disk_write="asked", memory=512)
+    begun, resume = hold(monkeypatch, "write")
+    content.put(node.mesh, SPACE, chain(0, 400))
+    assert begun.wait(10)
+
+    written = []
+    disk = node.agent.disk.disks[0]
+    disk.on_change = lambda chunks, _is_admitted: written.extend(chunk.key for chunk in chunks)
+    content.put(node.mesh, SPACE, reused := chain(1))
+    for _ in range(2):
+        node.get(reused)
+    resume.set()
+    node.settle()
+
+    assert len(written) == 404
+    assert max(map(written.index, reused)) < 200

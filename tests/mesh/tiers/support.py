@@ -137,6 +137,12 @@ def held_keys(held: Any) -> set[bytes]:
     return {key for store in held.indexes() for key in store.order.chunks if held.get(key)}
 
 
+def admitted_to_disk(agent: Any, keys: Sequence[bytes]) -> list[bytes]:
+    """The keys of the chunks that an agent's disks have, and not only because they had free space."""
+    spare = {key for disk in agent.disk.disks for key in disk.index.order.demoted_among(keys)}
+    return [key for key in keys if agent.disk.get(key) and key not in spare]
+
+
 @contextmanager
 def before_step(step: str, name: str, work: Callable[[], object]) -> Iterator[None]:
     """Call `work` in a thread, each time before the agent `name` gets this step of a purge."""
