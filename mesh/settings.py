@@ -446,7 +446,10 @@ def parse_disk(text: str) -> tuple[Path, int]:
 
 
 def has_slots(path: Path) -> bool:
-    """Whether the folder of a ``--disk`` stands for a slot. An existing disk that is really named so does not."""
+    """Whether the folder of a ``--disk`` stands for a slot. An existing disk that is really named so does not.
+
+    This touches the share, and so may block.
+    """
     return path.name == SLOT and not os.path.isdir(path / "kvmesh")
 
 
@@ -456,7 +459,7 @@ def _check_disks(paths: list[Path], *, are_ephemeral: bool) -> None:
 
     for path in paths:
         if SLOT in str(path) and path.name != SLOT and not os.path.isdir(path):
-            raise SettingsError(f"--disk {path}: {SLOT} must be the whole last part, as in /mnt/shared/{SLOT}:2TiB")
+            raise SettingsError(f"--disk {path}: {SLOT} must be the whole last part, as in /mnt/shared/{SLOT}:1000GiB")
         if len(paths) > 1 and has_slots(path):
             raise SettingsError(f"--disk {path}: a slot must be the agent's only disk, since it passes to other hosts")
         if are_ephemeral and has_slots(path):

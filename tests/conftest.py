@@ -169,3 +169,9 @@ def _no_log_of_another_test() -> Iterator[None]:
     root.setLevel(level)
     for handler in [handler for handler in root.handlers if type(handler) is logging.StreamHandler]:
         root.removeHandler(handler)
+
+
+@pytest.fixture
+def without_free_space(monkeypatch):
+    """Disks take only what the admission policy selects, as full ones do."""
+    monkeypatch.setattr("kvmesh.disk.offloader.Offloader.add_spare", lambda *_: None)

@@ -22,7 +22,7 @@ agent:
   # Directories on the nodes' own drives, such as {path: /mnt/nvme/kvmesh, sizeGiB: 800}. They are given to user 7950.
   disks: []
   ephemeralDisks: false # true if those drives go away with their node: a stopping agent then drains to its peers
-  # Instead of disks: an existing ReadWriteMany claim, such as {claimName: kv-cache, sizeGiB: 2000}. Each agent takes a
+  # Instead of disks: an existing ReadWriteMany claim, such as {claimName: kv-cache, sizeGiB: 1000}. Each agent takes a
   # slot of that size there, which a later agent takes over. User 7950 must be able to write to the volume.
   sharedDisk: {}
   # A stopping agent writes its cache to its disks, or without one to its peers. The time that it gets follows from this.

@@ -87,7 +87,7 @@ class Eraser:
         extents = _merged(ranges)
         while extents:
             await loop.run_in_executor(self._writer, self._erase_some, extents)
-        await loop.run_in_executor(self._writer, self._volume.sync_data)
+        await loop.run_in_executor(self._writer, self._volume.sync_zeros)
 
         self._records.clear([record for _, _, record in ranges if record is not None])
         self._records.flush_pending()

@@ -54,6 +54,10 @@ class DiskHealth:
             return "hangs"
         return "used" if time.monotonic() >= self._rests_until_s else "read only"
 
+    def note_locked(self) -> None:
+        """Record that another agent has the disk, which this one waits for."""
+        self.waits_for_lock = True
+
     def put_out(self, reason: str) -> None:
         """Stop using the disk."""
         self.reason = reason

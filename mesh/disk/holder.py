@@ -2,7 +2,8 @@
 
 The lock alone does not keep a second agent out: on some shared file systems it stays within a host, and NFS revokes it
 during a long partition. So an agent writes its name into ``holder`` once it has the lock, and reads the file again
-before its I/O. The later holder wins. All calls block, and may run on several threads.
+every second. The later holder wins, and waits for `CONFIRMED_FOR_S` before it uses the disk: by then the earlier one
+has stopped. All calls block, and may run on several threads.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from typing import Final, Literal
 
 import msgspec
 
-from kvmesh.discovery.gossip.private_file import replace_private
-
-CONFIRMED_FOR_S: Final = 0.1
-"""I/O reads ``holder`` first if it has not been read for this long."""
+CONFIRMED_FOR_S: Final = 2.0
+"""I/O reads ``holder`` first if the checks in the background have not done so for this long."""
+RESERVED_BYTES: Final = 4096
+"""``holder`` is padded to one block, and overwritten in place. That also works on a full file system."""
 USERS_MAX: Final = 32
 HOLDER_BYTES_MAX: Final = 64 << 10
 USER_LINE_BYTES_MAX: Final = 4096
@@ -48,9 +49,12 @@ class _HolderFile(msgspec.Struct):
 
 
 class Claim:
-    """The claim of `agent` to a disk's `folder`, whose lock it has just taken. Raises `OSError`."""
+    """The claim of `agent` to a disk's `folder`, whose lock it has just taken. Raises `OSError`.
 
-    def __init__(self, folder: Path, agent: DiskUser) -> None:
+    `is_watched`: each check touches ``holder``, which shows other agents that this one lives.
+    """
+
+    def __init__(self, folder: Path, agent: DiskUser, *, is_watched: bool = False) -> None:
         self.earlier = read_users(folder)
         """The agents that have opened the disk before, the latest last."""
         self.taken_by: DiskUser | None = None
@@ -60,29 +64,38 @@ class Claim:
 
         self._folder = folder
         self._agent = agent
+        self._is_watched = is_watched
         self._is_written = False
 
     def write(self) -> None:
-        """Replace ``holder``, unless that is done. Raises `OSError`, such as on a full file system."""
+        """Write ``holder``, unless that is done. Raises `OSError`, such as on a full file system."""
         if self._is_written or self.taken_by is not None:
             return
 
-        for left_by_a_crash in self._folder.glob(".holder.*"):
-            left_by_a_crash.unlink(missing_ok=True)
-
         others = [user for user in self.earlier if user.name != self._agent.name or not user.writes_holder]
-        content = _HolderFile("kvmesh holder", 1, self._agent, others[-USERS_MAX:])
-        replace_private(self._folder / "holder", msgspec.json.encode(content) + b"\n")
+        others = others[-USERS_MAX:]
+        while len(line := msgspec.json.encode(_HolderFile("kvmesh holder", 1, self._agent, others))) >= RESERVED_BYTES:
+            del others[0]
+
+        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+        with open(os.open(self._folder / "holder", flags, 0o600), "wb") as file:
+            file.write(line.ljust(RESERVED_BYTES - 1) + b"\n")
+            file.truncate()
+            os.fsync(file.fileno())
         self._is_written = True
 
     def check(self) -> None:
         """Find out whether another agent has opened the disk since. Raises `OSError`."""
-        began_s = time.monotonic()
-        users = read_users(self._folder)
+        users = _listed_users(self._folder)
         if users and users[-1] != self._agent and users[-1] not in self.earlier:
             self.taken_by = users[-1]
         elif users or not self._is_written:
-            self.confirmed_at_s = began_s
+            self.confirmed_at_s = time.monotonic()
+        else:  # two agents have written it at once
+            self._is_written = False
+
+        if self._is_watched and self.taken_by is None:
+            os.utime(self._folder / "holder", follow_symlinks=False)
 
     def guard(self) -> None:
         """Call this before any I/O in the folder. Raises `OSError` if another agent has opened it."""

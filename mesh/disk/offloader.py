@@ -29,6 +29,7 @@ from kvmesh.disk.write_queue import WriteQueue
 from kvmesh.store.arena import Arena
 from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
+from kvmesh.store.extents import page_aligned
 from kvmesh.store.store import Store
 
 COLDEST_LOOKED_AT: Final = 64
@@ -127,8 +128,11 @@ class Offloader:
         self._ends_s = time.monotonic() + within_s
         for key in keys:
             self.discard(key)
+
+        room_bytes = sum(disk.size_bytes for disk in self._disks)
         for key in keys:
-            for disk in self._disks:
+            room_bytes -= page_aligned(self._store.order.chunks[key].size_bytes)
+            for disk in self._disks if room_bytes >= 0 else ():
                 disk.index.begin_copy(key)  # protect it from eviction by the colder chunks written later
             self.add(key)
 
@@ -152,12 +156,14 @@ class Offloader:
         self._timer = None
 
         usable = [disk for disk in self._disks if disk.takes_chunks]
+        usable = [disk for disk in usable if not disk.is_stalled] or usable
         for disk in self._queues.keys() - usable:
             self._queues[disk].move_to(self._unplaced)
 
         # A loading disk may already hold these chunks, so wait for it, except at shutdown.
         is_stopping = self._ends_s is not None
-        can_place = bool(usable) and (is_stopping or not any(disk.is_loading for disk in self._disks))
+        is_loading = any(disk.is_loading and not disk.is_stalled for disk in self._disks)
+        can_place = bool(usable) and (is_stopping or not is_loading)
         if can_place and not (is_stopping or self._unplaced or all(self._queues[disk] for disk in usable)):
             self._release_spare(usable)
         if can_place:
@@ -278,14 +284,12 @@ class Offloader:
 
         self._writing[disk] = set(keys)
         try:
-            written = await disk.write([(chunk, self._arena.view(chunk.offset, chunk.size_bytes)) for chunk in chunks])
+            writes = [(chunk, self._arena.view(chunk.offset, chunk.size_bytes)) for chunk in chunks]
+            written = await disk.write(writes, self._spare)
         finally:
             del self._writing[disk]
             for chunk in chunks:
                 self._store.end_copy(chunk)
-
-        spare = [chunk.key for chunk in chunks if chunk.key in self._spare]
-        disk.index.order.demote([key for key in reversed(spare) if disk.has(key)])
 
         for chunk in chunks:
             if chunk.key in self._spare:

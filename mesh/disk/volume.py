@@ -19,7 +19,7 @@ import os
 import re
 import secrets
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -38,7 +38,7 @@ BYTES_PER_RECORD: Final = 64 * KIB
 SPARE_BYTES: Final = 256 * KIB
 """The free space that the file system must still have after the data and records, for the disk's other files."""
 ERASED_AT_ONCE_BYTES: Final = 4 * MIB
-NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 class DiskInUseError(SettingsError):
@@ -48,10 +48,19 @@ class DiskInUseError(SettingsError):
 class Volume:
     """The folder ``kvmesh`` in `path`, with room for `size_bytes` of chunks."""
 
-    def __init__(self, path: Path, size_bytes: int, agent: DiskUser = NO_AGENT, *, is_slot: bool = False) -> None:
+    def __init__(
+        self,
+        path: Path,
+        size_bytes: int,
+        agent: DiskUser = NO_AGENT,
+        *,
+        is_slot: bool = False,
+        before_claim: Callable[[DiskUser | None], None] = lambda _last_user: None,
+    ) -> None:
         """Open and lock the files for `agent`, without changing their content. Raises `SettingsError` if this disk
-        cannot be used."""
+        cannot be used. `before_claim` is called with the disk's last agent, and may raise that too."""
         self.path = path
+        self.is_slot = is_slot
         self.size_bytes = size_bytes // PAGE * PAGE
         self.is_direct = False
         """Whether chunk I/O bypasses the page cache (``O_DIRECT``)."""
@@ -62,11 +71,14 @@ class Volume:
         with self.explained():
             self._open()
 
-            self.claim = Claim(path / FOLDER, agent)
+            self.claim = Claim(path / FOLDER, agent, is_watched=is_slot)
+            last_user = self.claim.earlier[-1] if self.claim.earlier else None
+            before_claim(last_user)
             try:
                 self.claim.write()
             except OSError:
-                if is_slot:  # a disk that fills its file system must still open, but a slot is found by its holder
+                # A disk that fills its file system must still open, but a slot is found by the name of its holder.
+                if is_slot and (last_user is None or last_user.name != agent.name):
                     raise
 
     def load(self) -> tuple[memoryview, int]:
@@ -92,6 +104,7 @@ class Volume:
         """Update `claim`. Returns whether all of the disk's files still exist. Raises `OSError`."""
         with contextlib.suppress(OSError):
             self.claim.check()
+        with contextlib.suppress(OSError):
             self.claim.write()
 
         try:
@@ -213,6 +226,12 @@ class Volume:
             os.posix_fadvise(self._data, 0, 0, os.POSIX_FADV_DONTNEED)
             raise
 
+    def sync_zeros(self) -> None:
+        """As `sync_data`, after an erasure. That counts only if the disk is still this agent's. Raises `OSError`."""
+        self.sync_data()
+        self.claim.check()
+        self.claim.guard()
+
     def sync_records(self) -> None:
         """Make the writes of records survive a power cut. Raises `OSError`; they must then be written again."""
         self._sync(self._records)
@@ -254,7 +273,7 @@ class Volume:
         head = self._head = self._file("head")
         try:
             fcntl.flock(head, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        except (BlockingIOError, PermissionError):  # SMB reports a held lock as EACCES
             raise DiskInUseError("another agent uses it: give each agent its own directory") from None
 
         header = os.pread(head, 4096, 0).rstrip(b"\0")  # a power cut may keep a new file's size without its bytes
@@ -343,28 +362,44 @@ class Volume:
             syscalls.reserve_space(self._data, PAGE)
         except OSError as error:
             if error.errno == errno.EOPNOTSUPP:
+                self._check_size_limit()
                 return False
 
         if self._reports_holes():
             os.posix_fallocate(self._data, 0, self.size_bytes)
         else:
+            self._check_size_limit()
             syscalls.reserve_space(self._data, self.size_bytes)
         return True
 
+    def _check_size_limit(self) -> None:
+        """A file that grows with its writes would otherwise reach the limit only under load."""
+        try:
+            with self._probe_file() as file:
+                os.ftruncate(file, self.size_bytes)
+        except OSError as error:
+            if error.errno == errno.EFBIG:
+                raise
+
     def _reports_holes(self) -> bool:
         """Whether ``SEEK_DATA`` skips space that is reserved but unwritten. Without support, all of a file is data."""
-        flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
-            with contextlib.ExitStack() as stack:
-                file = os.open(".probe", flags, 0o600, dir_fd=self._folder)
-                stack.callback(os.unlink, ".probe", dir_fd=self._folder)
-                stack.callback(os.close, file)
-
+            with self._probe_file() as file:
                 os.posix_fallocate(file, 0, PAGE)
                 os.lseek(file, 0, os.SEEK_DATA)
         except OSError as error:
             return error.errno == errno.ENXIO
         return False
+
+    @contextlib.contextmanager
+    def _probe_file(self) -> Iterator[int]:
+        flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
+        file = os.open(".probe", flags, 0o600, dir_fd=self._folder)
+        try:
+            yield file
+        finally:
+            os.close(file)
+            os.unlink(".probe", dir_fd=self._folder)
 
     def _check_spare_room(self, records_bytes: int) -> None:
         system = os.fstatvfs(self._data)
@@ -415,6 +450,9 @@ def _write(file: int, offset: int, data: memoryview) -> None:
 
 def why_unusable(error: OSError, size_bytes: int) -> str:
     """What an error while opening a disk means, and what to do."""
+    if error.errno == errno.EFBIG:
+        limit = "its file size limit (ulimit -f, or max_file_size of CephFS)"
+        return f"{limit} is below {size_bytes / GIB:.1f} GiB: raise that limit, or use a smaller size"
     if error.errno in NO_SPACE:
         return f"not enough free space for {size_bytes / GIB:.1f} GiB: use a smaller size"
     if error.errno == errno.ENOENT:
@@ -423,6 +461,6 @@ def why_unusable(error: OSError, size_bytes: int) -> str:
         return f"its {FOLDER!r} is a symlink or a file, and must be a directory"
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
         return f"this user cannot write there ({error.strerror})"
-    if error.errno == errno.ENOLCK:
+    if error.errno in (errno.ENOLCK, errno.ENOSYS):
         return "its file system grants no lock: mount it with flock, or use another"
     return f"it cannot be used: {error.strerror}"

@@ -51,7 +51,7 @@ class PurgeParts:
         self.custodies = DiskCustodies(disks, node.purges, node.discovery, are_ephemeral=are_ephemeral)
         self.steps = AgentSteps(held, self.purger, self.custodies, followers.lagging, tenant_names)
         for disk in disks:
-            disk.may_be_dead = self.custodies.may_be_dead
+            disk.members = self.custodies.members
             disk.is_held_back = True
 
     async def peek_at_disks(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from kvmesh.discovery import Discovery
 from kvmesh.disk.disk import Disk
 from kvmesh.disk.holder import DiskUser
+from kvmesh.disk.slots import Members
 from kvmesh.protocol.queries.purge_log import Custody, LogEntry
 from kvmesh.provenance.old_roster import OldRoster
 from kvmesh.purge.replication import LogReplication
@@ -66,17 +67,17 @@ class DiskCustodies:
         others = {custody.slot or f"the disk of {custody.agent}" for custody in custodies if custody.agent not in live}
         return sorted(others) + [str(disk.path) for disk in self._disks if disk.may_keep_deleted]
 
-    def may_be_dead(self) -> Callable[[str], bool]:
-        """A function for `open_slot`. It keeps today's view of the cluster, so any thread may call it."""
-        if time.monotonic() > self._waits_until_s:
-            return lambda _name: False
-
-        alive = {member.name for member in self._discovery.members() if member.state == "alive"}
+    def members(self) -> Members:
+        """Today's view of the cluster, for the search of a slot."""
+        states = {member.name: member.state for member in self._discovery.members()}
         custodies = self._purges.log.custodies.values()
-        gone = {each.agent for each in custodies if each.is_gone} - {
-            each.agent for each in custodies if not each.is_gone
-        }
-        return lambda name: name not in alive and name not in gone
+        with_disks = {custody.agent for custody in custodies if not custody.is_gone}
+        return Members(
+            alive={name for name, state in states.items() if state == "alive"},
+            suspect={name for name, state in states.items() if state == "suspect"},
+            gone={custody.agent for custody in custodies} - with_disks,
+            is_patient=time.monotonic() <= self._waits_until_s,
+        )
 
     def _claim(self, disk_id: str) -> Custody:
         disk = self._open[disk_id]

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from kvmesh.cli.doctor.finding import Finding
-from kvmesh.disk.mounts import MOUNTS, Mount, mount_of
+from kvmesh.disk.mounts import MOUNTS, mount_of
 from kvmesh.disk.slots import count_slots
 from kvmesh.disk.volume import FOLDER
 from kvmesh.settings import has_slots
@@ -24,8 +24,6 @@ NO_RESERVATION: Final = {
 }
 """File system types that do not guarantee preallocated space, and why."""
 IN_MEMORY: Final = ("tmpfs", "ramfs")
-LOCAL_LOCK_OPTIONS: Final = ("nolock", "local_lock=all", "local_lock=flock", "localflock", "nobrl")
-"""The mount options of NFS, Lustre and SMB with which ``flock`` stays within a host."""
 
 
 def check_folder(path: Path, size_bytes: int) -> Finding:
@@ -62,9 +60,9 @@ def check_file_system(path: str, mounts: Path = MOUNTS, *, is_slot: bool = False
         what = f"{path} is on {mount.kind}: it takes memory beyond --memory, and its chunks are lost at a reboot"
         return Finding("disk", "warning", what, "use a folder on an NVMe drive, or add its size to --memory instead")
 
-    if is_slot and (cause := _why_locks_are_local(mount)):
-        what = f"{path}: {cause} locks only within a host, so agents would take the same slot"
-        return Finding("disk", "problem", what, "mount it with locks across hosts, or name a folder for each host")
+    if is_slot and mount.kind == "nfs":
+        what = f"{path}: NFS 3 never frees the lock of a lost host, so an agent takes no slot there"
+        return Finding("disk", "problem", what, "mount it with vers=4.1 or later, or name a folder for each host")
 
     if mount.kind.partition(".")[0] == "fuse":
         what = f"{path} is on {mount.kind}: a mount that uploads files only when they are closed, as rclone's, "
@@ -91,9 +89,3 @@ def _check_room_for_a_slot(root: Path, room_bytes: int, size_bytes: int) -> Find
     if count:
         return Finding("disk", "warning", what, "unless a slot is free, add space or use a smaller size")
     return Finding("disk", "problem", what, "use a smaller size")
-
-
-def _why_locks_are_local(mount: Mount) -> str:
-    if mount.kind == "gpfs":
-        return "GPFS"
-    return next((f"a mount with {option}" for option in LOCAL_LOCK_OPTIONS if option in mount.options), "")

@@ -33,7 +33,7 @@ class Node:
 
 
 @pytest.fixture
-def node(agents, tmp_path):
+def node(agents, tmp_path, without_free_space):
     return Node(agents, tmp_path)
 
 

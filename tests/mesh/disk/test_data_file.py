@@ -105,5 +105,5 @@ def test_short_data_file_opens_on_a_full_file_system(share, monkeypatch):
 def test_slots_are_refused_on_nfs_3(folder, monkeypatch):
     monkeypatch.setattr(slots, "mount_of", lambda _: Mount("nfs", ("rw", "vers=3")))
     with pytest.raises(SettingsError, match=r"NFS 3 never frees the lock.*vers=4\.1"):
-        slots.open_slot(folder, SIZE_BYTES, NO_AGENT, lambda _: False)
+        slots.SlotSearch(folder, SIZE_BYTES, NO_AGENT)
     assert not os.listdir(folder)

@@ -147,6 +147,7 @@ def test_corrupt_namespace_file_loses_no_chunks(agents: LocalAgents, folder: Pat
     node.wait_written(PROMPT)
 
 
+@pytest.mark.usefixtures("without_free_space")
 def test_chunks_requested_twice_are_written_to_disk(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder, disk_write="asked")
     once, twice = prompts(2)
@@ -161,6 +162,7 @@ def test_chunks_requested_twice_are_written_to_disk(agents: LocalAgents, folder:
     node.wait_written(10)
 
 
+@pytest.mark.usefixtures("without_free_space")
 def test_retained_chunks_are_written_to_disk(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder, disk_write="asked")
     kept, other = prompts(2)

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import mmap
 import os
+import shutil
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -261,6 +262,11 @@ def test_agent_waits_for_a_disk_locked_by_another_agent(
 
 def test_disk_size_above_free_space_is_rejected(folder: Path) -> None:
     with pytest.raises(SettingsError, match=r"not enough free space for .* GiB: use a smaller size"):
+        Volume(folder, shutil.disk_usage(folder).total + (1 << 30)).load()
+
+
+def test_disk_size_above_the_file_size_limit_is_named_as_such(folder: Path) -> None:
+    with pytest.raises(SettingsError, match=r"file size limit .* is below"):
         Volume(folder, 1 << 60).load()
 
 
@@ -271,3 +277,26 @@ def test_disk_size_above_free_space_is_rejected(folder: Path) -> None:
 def test_invalid_disk_setting_is_rejected(given: str, message: str) -> None:
     with pytest.raises(kvmesh.KVMeshError, match=message):
         kvmesh.settings.AgentSettings(disks=(given,))
+
+
+@pytest.mark.parametrize("call", ["load", "write"])
+def test_stalled_disk_does_not_hold_up_the_writes_of_another(agents, tmp_path, monkeypatch, call):
+    stalled, healthy = (tmp_path / name for name in ("stalled", "healthy"))
+    resume = threading.Event()
+
+    def stall(volume, *arguments, real=getattr(Volume, call)):
+        assert volume.path != stalled or resume.wait(30)
+        return real(volume, *arguments)
+
+    for path in (stalled, healthy):
+        path.mkdir()
+    monkeypatch.setattr(Volume, call, stall)
+    monkeypatch.setattr("kvmesh.disk.disk.STALL_S", 0.2)
+    try:
+        node = Node(agents, tmp_path, disks=(f"{stalled}:1MiB", f"{healthy}:1MiB"))
+        node.wait(lambda stats: stats["states"]["used"] == (1 if call == "load" else 2))
+        for chain in prompts(4):
+            put(node.mesh, SPACE, chain[:3])
+        node.wait(lambda stats: stats["disks"][1]["chunks"] >= 11)  # one may be in the stalled write
+    finally:
+        resume.set()

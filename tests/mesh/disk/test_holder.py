@@ -4,12 +4,14 @@ import errno
 import fcntl
 import os
 import shutil
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from kvmesh.disk import holder
-from kvmesh.disk.holder import DiskUser, read_users
+from kvmesh.disk.holder import CONFIRMED_FOR_S, DiskUser, read_users
 from kvmesh.disk.volume import Volume
 from kvmesh.transport.errors import SettingsError
 from tests.mesh.disk.support import PROMPT, Node, folder, prompts, read
@@ -92,17 +94,7 @@ def test_all_io_fails_once_another_agent_has_opened_the_disk(folder, call):
     first.close()
 
 
-def test_released_agent_that_opens_the_disk_later_wins_too(folder):
-    first = Volume(folder, SIZE, user("first"))
-    shutil.copy(RELEASED_DISK / "provenance", folder / "kvmesh")
-
-    first.check()
-    first.close()
-
-    assert first.claim.taken_by.name == "a"
-
-
-def test_released_agent_that_had_the_disk_before_does_not(folder):
+def test_agent_of_a_release_without_holder_counts_as_an_earlier_one(folder):
     shutil.copytree(RELEASED_DISK, folder / "kvmesh")
     for epoch in range(1, 2 * holder.USERS_MAX):
         volume = Volume(folder, SIZE, user("crashes early", epoch))
@@ -121,7 +113,7 @@ def test_unreadable_holder_is_replaced_and_takes_nothing(folder, content):
     volume.close()
     Volume(folder, SIZE, user("second")).close()
 
-    assert (volume.claim.taken_by, read_users(folder / "kvmesh")) == (None, [user("second")])
+    assert (volume.claim.taken_by, read_users(folder / "kvmesh")) == (None, [user("first"), user("second")])
 
 
 def test_disk_opens_without_room_for_holder_and_writes_it_later(folder, monkeypatch):
@@ -130,7 +122,7 @@ def test_disk_opens_without_room_for_holder_and_writes_it_later(folder, monkeypa
 
     Volume(folder, SIZE, user("earlier")).close()
     with monkeypatch.context() as patch:
-        patch.setattr(holder, "replace_private", no_space)
+        patch.setattr(holder.Claim, "write", no_space)
         volume = Volume(folder, SIZE, user("later"))
         volume.load()
         assert volume.check()
@@ -150,3 +142,33 @@ def test_another_users_folder_is_refused_even_if_everyone_may_write_to_it(folder
     with pytest.raises(SettingsError, match=r"belongs to user 50000.*chown it"):
         Volume(folder, SIZE)
     assert files_of(folder) == {}
+
+
+def test_writes_open_no_file_however_slow_an_open_is(folder, monkeypatch):
+    clock = SimpleNamespace(now=0.0, opens=0)
+
+    def slow_read(*arguments, real=holder._read_start):
+        clock.now += 5
+        clock.opens += 1
+        return real(*arguments)
+
+    monkeypatch.setattr(holder, "CONFIRMED_FOR_S", CONFIRMED_FOR_S)
+    monkeypatch.setattr(holder, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    with closing(Volume(folder, SIZE, user("first"))) as volume:
+        volume.load()
+        monkeypatch.setattr(holder, "_read_start", slow_read)
+        clock.now += 100
+        for number in range(1000):
+            clock.now += 0.001
+            volume.write_record(number, bytes(256))
+
+    assert clock.opens == 1
+
+
+def test_erasure_is_not_confirmed_on_a_disk_that_another_agent_has_just_opened(folder, monkeypatch):
+    monkeypatch.setattr(holder, "CONFIRMED_FOR_S", 1000)
+    with closing(Volume(folder, SIZE, user("first"))) as first:
+        lose_lock(first)
+        Volume(folder, SIZE, user("second")).close()
+        with pytest.raises(OSError, match="'second' has opened it"):
+            first.sync_zeros()

@@ -16,6 +16,7 @@ from tests.mesh.tiers.support import SPACE, Node, chain
 
 
 @pytest.mark.parametrize(("is_handover", "written"), [(False, 4), (True, 0)])
+@pytest.mark.usefixtures("without_free_space")
 def test_peer_read_counts_toward_disk_admission_unless_it_is_a_handover(agents, is_handover, written):
     a, b = Node(agents, "a", disk_write="asked"), Node(agents, "b", (), join=("a",))
     a.put(keys := chain(0))

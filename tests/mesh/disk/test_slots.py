@@ -1,34 +1,50 @@
 """``--disk ROOT/{slot}:SIZE``: which slot an agent takes, and what purges make of slots."""
 
+import errno
 import fcntl
 import os
 import shutil
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from unittest import mock
 
 import pytest
 
 from kvmesh.cli.doctor.disks import check_file_system, check_folder
+from kvmesh.disk import holder, opening, slots
+from kvmesh.disk import volume as volume_module
 from kvmesh.disk.holder import DiskUser
-from kvmesh.disk.slots import open_slot
-from kvmesh.disk.volume import DiskInUseError
+from kvmesh.disk.slots import Members, SlotSearch
+from kvmesh.disk.volume import DiskInUseError, Volume
 from kvmesh.problems.resources import disk_problem
 from kvmesh.problems.state import ReportedDisk
+from kvmesh.purge.custodies import DiskCustodies
 from kvmesh.settings import AgentSettings
 from kvmesh.transport.errors import SettingsError
 from tests.mesh.disk.support import PROMPT, Node, folder, prompts, read
-from tests.support.chunks import SPACE
+from tests.support.chunks import SPACE, put
 
 __all__ = ["folder"]
 
 
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch):
+    monkeypatch.setattr(slots, "QUIET_S", 0.0)
+    monkeypatch.setattr(holder, "CONFIRMED_FOR_S", 0.1)
+
+
+def search(folder, name):
+    return SlotSearch(folder, 1 << 20, DiskUser(name, 1, 1, writes_holder=True))
+
+
 @pytest.fixture
 def take(folder):
-    """Opens a slot for the agent of a name. `dead`: the agents that the cluster does not see alive."""
+    """Opens a slot for the agent of a name. `dead`: the agents whose locks it waits for."""
     with ExitStack() as stack:
 
         def take(name, dead=()):
-            volume = open_slot(folder, 1 << 20, DiskUser(name, 1, 1, writes_holder=True), dead.__contains__)
+            volume = search(folder, name).open(Members(is_patient=bool(dead)))
             return stack.enter_context(closing(volume))
 
         yield take
@@ -129,7 +145,8 @@ def test_purge_succeeds_beside_an_agent_that_has_lost_its_slot(agents, folder):
     a.fill([chain])
     fcntl.flock(a.agent.disk.disks[0]._volume._head, fcntl.LOCK_UN)
 
-    b = start(agents, folder, "b", "a")
+    with mock.patch.object(DiskCustodies, "members", return_value=Members()):  # as during a partition
+        b = start(agents, folder, "b", "a")
     a.wait(lambda stats: "restart this agent" in stats["disks"][0]["reason"])
     b.mesh.keep(chain, None, label="x")
     result = a.mesh.purge(label="x")
@@ -184,12 +201,12 @@ def test_doctor_checks_the_shared_folder_and_its_room_for_another_slot(take, fol
         ("nfs4 rw,vers=4.2,local_lock=none", None, None),
         ("nfs4 rw,vers=4.1,local_lock=none", "note", "note"),
         ("nfs rw,vers=3,nolock,local_lock=all", "note", "problem"),
-        ("lustre rw,localflock", None, "problem"),
+        ("lustre rw,localflock", None, None),
         ("lustre rw,flock", None, None),
-        ("gpfs rw", None, "problem"),
+        ("gpfs rw", None, None),
     ],
 )
-def test_doctor_knows_mounts_that_lose_writes_or_lock_within_a_host(tmp_path, mount, for_a_folder, for_a_slot):
+def test_doctor_knows_mounts_that_lose_writes_or_never_free_a_lock(tmp_path, mount, for_a_folder, for_a_slot):
     (mounts := tmp_path / "mounts").write_text(f"a / ext4 rw\nb /shared {mount} 0 0")
     found = [check_file_system("/shared/0", mounts, is_slot=is_slot) for is_slot in (False, True)]
     assert [finding and finding.status for finding in found] == [for_a_folder, for_a_slot]
@@ -198,3 +215,83 @@ def test_doctor_knows_mounts_that_lose_writes_or_lock_within_a_host(tmp_path, mo
 def test_slot_gets_no_advice_on_drive_wear():
     disks = [ReportedDisk("/a/0", "used", writes_a_day=30, is_slot=is_slot) for is_slot in (False, True)]
     assert [disk_problem("n", disk) is None for disk in disks] == [False, True]
+
+
+def lock_within_a_host(monkeypatch):
+    monkeypatch.setattr(volume_module.fcntl, "flock", lambda *_: None)
+
+
+def test_slot_that_its_agent_keeps_touching_is_not_taken_without_a_lock_or_gossip(take, folder, monkeypatch):
+    lock_within_a_host(monkeypatch)
+    first = take("a")
+    os.utime(first.path / "kvmesh/holder", (0, 0))
+
+    looking = search(folder, "b")
+    first.check()
+
+    with closing(looking.open(Members())) as second:
+        assert (second.path.name, first.check(), first.claim.taken_by) == ("1", True, None)
+
+
+@pytest.mark.parametrize("state", ["alive", "suspect"])
+def test_slot_of_a_member_whose_mount_hangs_is_waited_for_and_never_taken(take, folder, monkeypatch, state):
+    lock_within_a_host(monkeypatch)
+    take("a")
+    members = Members(**{state: ["a"]})
+
+    with pytest.raises(DiskInUseError, match="still counts as a member"):
+        search(folder, "b").open(members)
+    with closing(search(folder, "b").open(members._replace(is_patient=False))) as second:
+        assert second.path.name == "1"
+
+
+def test_loser_of_a_race_for_a_slot_takes_another_by_itself(agents, folder, monkeypatch):
+    lock_within_a_host(monkeypatch)
+    monkeypatch.setattr(opening, "DISK_WAIT_S", 0.01)
+    rivals = []
+
+    def open_and_lose(self, members, real=SlotSearch.open):
+        volume = real(self, members._replace(alive=["rival"], is_patient=False))
+        if not rivals:
+            rivals.append(Volume(volume.path, 1 << 20, DiskUser("rival", 1, 1, writes_holder=True), is_slot=True))
+        return volume
+
+    monkeypatch.setattr(SlotSearch, "open", open_and_lose)
+    node = start(agents, folder, "a")
+
+    with closing(rivals[0]) as rival:
+        assert (node.stats()["disks"][0]["path"], rival.check(), rival.claim.taken_by) == (f"{folder}/1", True, None)
+
+
+def test_each_agent_gets_a_slot_where_a_held_lock_is_reported_as_on_smb(take, monkeypatch):
+    def flock(file, operation, real=fcntl.flock):
+        try:
+            real(file, operation)
+        except BlockingIOError:
+            raise OSError(errno.EACCES, os.strerror(errno.EACCES)) from None
+
+    monkeypatch.setattr(volume_module.fcntl, "flock", flock)
+    assert [take(name).path.name for name in "abc"] == ["0", "1", "2"]
+
+
+def test_agent_serves_from_memory_while_its_share_stalls(agents, folder, monkeypatch):
+    resume = threading.Event()
+
+    def stat(path, *arguments, real=os.stat, **named):
+        if str(path).startswith(str(folder)):
+            assert resume.wait(20)
+        return real(path, *arguments, **named)
+
+    def isdir(path, real=os.path.isdir):
+        return (not str(path).startswith(str(folder)) or resume.wait(20)) and real(path)
+
+    monkeypatch.setattr(os, "stat", stat)
+    monkeypatch.setattr(os.path, "isdir", isdir)
+    [chain] = prompts(1)
+    try:
+        node = Node(agents, folder, disks=(f"{folder}/{{slot}}:1MiB",))
+        tensors = put(node.mesh, SPACE, chain)
+        assert (read(node.mesh, chain, tensors), node.stats()["disks"][0]["state"]) == (PROMPT, "loading")
+    finally:
+        resume.set()
+    node.wait_written(PROMPT)
