@@ -1,4 +1,5 @@
 # Alerts for Prometheus; docs/monitoring.md says what to do. The job that scrapes the nodes is called kvmesh.
+# If it scrapes several meshes, their targets must differ in the label namespace or mesh.
 groups:
   - name: kvmesh
     rules:
@@ -12,7 +13,7 @@ groups:
       # The causes that are left out have alerts of their own.
       - alert: KvmeshProblem
         expr: >
-          max by (job, cause) (kvmesh_alerting_problems{
+          max by (job, namespace, mesh, cause) (kvmesh_alerting_problems{
           cause!~"join_refused|node_failed|udp_blocked|engines_differ|no_engines",
           cause!~"routing_degraded|disk_fault|index_full|rdma_off"}) > 0
         for: 30m
@@ -26,8 +27,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has restarted {{ $value }} times in an hour"
 
+      # An agent that has left, and still writes to its disks, has no kvmesh_nodes.
       - alert: KvmeshSplit
-        expr: kvmesh_nodes{state="alive"} < on (job) group_left () count by (job) (up{job="kvmesh"} == 1)
+        expr: >
+          kvmesh_nodes{state="alive"}
+          < on (job, namespace, mesh) group_left () count by (job, namespace, mesh) (kvmesh_nodes{state="alive"})
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -64,8 +68,8 @@ groups:
 
       - alert: KvmeshRdmaFallback
         expr: >
-          sum by (instance) (rate(kvmesh_backend_received_bytes_total{backend="zmq"}[5m]))
-          > 0.1 * sum by (instance) (rate(kvmesh_backend_received_bytes_total{backend!="shm"}[5m]))
+          sum by (namespace, mesh, instance) (rate(kvmesh_backend_received_bytes_total{backend="zmq"}[5m]))
+          > 0.1 * sum by (namespace, mesh, instance) (rate(kvmesh_backend_received_bytes_total{backend!="shm"}[5m]))
           unless on (instance) kvmesh_rdma_state{state=~"encrypted|no_device|no_nic|disabled|tcp"}
         for: 15m
         labels: {severity: warning}
@@ -73,7 +77,7 @@ groups:
           summary: "{{ $labels.instance }} reads over TCP instead of RDMA: see kvmesh doctor"
 
       - alert: KvmeshEnginesDiffer
-        expr: max by (job) (kvmesh_alerting_problems{cause="engines_differ"}) > 0
+        expr: max by (job, namespace, mesh) (kvmesh_alerting_problems{cause="engines_differ"}) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -132,8 +136,8 @@ groups:
 
       - alert: KvmeshRouterErrors
         expr: >
-          sum by (instance) (rate(kvmesh_router_requests_total{status=~"5.."}[5m]))
-          > 0.05 * sum by (instance) (rate(kvmesh_router_requests_total[5m]))
+          sum by (namespace, mesh, instance) (rate(kvmesh_router_requests_total{status=~"5.."}[5m]))
+          > 0.05 * sum by (namespace, mesh, instance) (rate(kvmesh_router_requests_total[5m]))
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -141,8 +145,9 @@ groups:
 
       - alert: KvmeshRouterBlind
         expr: >
-          sum by (instance, reason) (rate(kvmesh_router_fallbacks_total{reason!~"no_text|stored_response"}[15m]))
-          > on (instance) group_left () 0.2 * sum by (instance) (rate(kvmesh_router_decisions_total[15m]))
+          sum by (namespace, mesh, instance, reason) (rate(kvmesh_router_fallbacks_total{reason!~"no_text|stored_response"}[15m]))
+          > on (instance) group_left ()
+          0.2 * sum by (namespace, mesh, instance) (rate(kvmesh_router_decisions_total[15m]))
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -150,8 +155,9 @@ groups:
 
       - alert: KvmeshRouterMispredicts
         expr: >
-          sum by (instance, outcome) (rate(kvmesh_router_checks_total{outcome=~"mispredicted|unreported"}[15m]))
-          > on (instance) group_left () 0.25 * sum by (instance) (rate(kvmesh_router_checks_total[15m]))
+          sum by (namespace, mesh, instance, outcome) (rate(kvmesh_router_checks_total{outcome=~"mispredicted|unreported"}[15m]))
+          > on (instance) group_left ()
+          0.25 * sum by (namespace, mesh, instance) (rate(kvmesh_router_checks_total[15m]))
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -113,7 +113,7 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            capabilities: {drop: [ALL], add: [SYS_NICE]} # seccomp then allows mbind, which keeps the cache out of GPU memory
           volumeMounts:
             - {name: socket, mountPath: /run/kvmesh}
             - {name: key, mountPath: /etc/kvmesh}

@@ -147,7 +147,7 @@ def _allocate_huge_pages(fd: int, size_bytes: int) -> int:
         raise SettingsError(
             f"--huge-pages: the host memory cache needs {pages} huge pages of {page_bytes // MIB} MiB, and got "
             f"{os.fstat(fd).st_blocks * 512 // page_bytes} ({error.strerror}): raise the sysctl vm.nr_hugepages and "
-            "the container's limit of huge pages, or use a smaller --memory"
+            "the container's limits of huge pages and of memory, or use a smaller --memory"
         ) from None
     return pages * page_bytes
 

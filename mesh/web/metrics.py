@@ -149,9 +149,20 @@ def exposition_text(
     return encode(_Families([family for family in families if family.samples])), content_type
 
 
+def process_text(epoch: int, accept: str) -> tuple[bytes, str]:
+    """As `exposition_text`, with only the version and the start time."""
+    values = _process_values(epoch)
+    encode, content_type = exposition.choose_encoder(accept)
+    return encode(_Families([_family(metric, values) for metric in METRICS if metric.path in values])), content_type
+
+
+def _process_values(epoch: int) -> dict[str, Any]:
+    return {"build": {__version__: 1}, "started_s": epoch / 1000}
+
+
 def _derived(stats: StatsResponse) -> Document:
     """The values of `METRICS` that the statistics have in another form."""
-    derived = {"build": {__version__: 1}, "started_s": stats["epoch"] / 1000}
+    derived = _process_values(stats["epoch"])
     derived["join_refused"] = int("discovery" in stats and bool(stats["discovery"]["join_refusal"]))
     if "transport" in stats:
         derived["received_bytes"] = _received_by_backend(stats["transport"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import socket
@@ -23,7 +24,12 @@ def listen(host: str, port: int | None) -> socket.socket | None:
     wanted = HTTP_PORT_DEFAULT if port is None else port
 
     try:
-        return socket.create_server((host, wanted), family=family, dualstack_ipv6=is_v6)
+        with contextlib.suppress(OSError):
+            return socket.create_server((host, wanted), family=family, dualstack_ipv6=is_v6)
+
+        # This works only beside a stopping agent, which has set the same option: see `kvmesh.web.farewell`.
+        listening = socket.create_server((host, wanted), family=family, dualstack_ipv6=is_v6, reuse_port=True)
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 0)
     except OSError as error:
         why = "is in use" if error.errno == errno.EADDRINUSE else f"cannot be listened on: {error.strerror}"
         what = f"port {wanted} on {host} {why}"
@@ -31,3 +37,4 @@ def listen(host: str, port: int | None) -> socket.socket | None:
             log.warning("HTTP is disabled, since %s; set --http-port to 0 for any free port, or to off", what)
             return None
         raise SettingsError(f"--http-port: {what}; use another port, 0 for any free port, or off") from None
+    return listening

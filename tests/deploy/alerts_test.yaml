@@ -39,6 +39,19 @@ tests:
           - {labels: '{alertname="KvmeshNodeDown", instance="c"}', value: 1}
           - {labels: '{alertname="KvmeshSplit", instance="b"}', value: 1}
 
+  - name: three healthy meshes, in one of which an agent has left and writes to its disk
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kvmesh", namespace="prod", mesh="one", instance="a"}', values: 1x20}
+      - {series: 'up{job="kvmesh", namespace="prod", mesh="one", instance="leaving"}', values: 1x20}
+      - {series: 'up{job="kvmesh", namespace="prod", mesh="two", instance="b"}', values: 1x20}
+      - {series: 'up{job="kvmesh", namespace="test", mesh="one", instance="c"}', values: 1x20}
+      - {series: 'kvmesh_nodes{job="kvmesh", namespace="prod", mesh="one", instance="a", state="alive"}', values: 1x20}
+      - {series: 'kvmesh_nodes{job="kvmesh", namespace="prod", mesh="two", instance="b", state="alive"}', values: 1x20}
+      - {series: 'kvmesh_nodes{job="kvmesh", namespace="test", mesh="one", instance="c", state="alive"}', values: 1x20}
+    promql_expr_test:
+      - {expr: 'max_over_time(ALERTS{alertstate="firing"}[20m])', eval_time: 20m, exp_samples: []}
+
   - name: reads fall back from RDMA to TCP
     interval: 1m
     input_series:

@@ -151,9 +151,12 @@ def test_chart_values_propagate_to_process_settings_and_manifests(monkeypatch):
     assert (router.access_log, router.max_wait_s, controller.map_entries) == (True, 5, 25_000_000)
     assert 1024 * 1024 / 500 < agent.shutdown_s < pods["kvmesh-agent"]["terminationGracePeriodSeconds"] - 30
     limits = pods["kvmesh-agent"]["containers"][0]["resources"]["limits"]
-    assert limits == {"memory": "1957Gi", "hugepages-2Mi": "1024Gi", "rdma/hca": 1}
+    assert limits == {"memory": "2981Gi", "hugepages-2Mi": "1024Gi", "rdma/hca": 1}
     assert [spec["securityContext"].get("seLinuxOptions") for spec in pods.values()] == [{"type": "spc_t"}, None, None]
-    assert pods["kvmesh-agent"]["containers"][0]["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+    assert pods["kvmesh-agent"]["containers"][0]["securityContext"]["capabilities"] == {
+        "drop": ["ALL"],
+        "add": ["SYS_NICE"],
+    }
     assert found["PrometheusRule", "kvmesh"]["spec"] == yaml.safe_load((DEPLOY / "alerts.yaml").read_text())
     assert found["ConfigMap", "kvmesh-dashboard"]["data"]["kvmesh.json"] == (DEPLOY / "dashboard.json").read_text()
     wanted = found["ServiceMonitor", "kvmesh"]["spec"]["selector"]["matchLabels"]
@@ -287,7 +290,7 @@ def test_chart_installs_upgrades_and_uninstalls(apiserver, tmp_path):
 def test_huge_page_size_is_a_value_that_reused_values_may_lack(size, resource):
     found = rendered(EVERYTHING | {"agent": {"hugePages": True, "hugePageSize": size}})
     [container] = found["DaemonSet", "kvmesh-agent"]["spec"]["template"]["spec"]["containers"]
-    assert container["resources"]["limits"] == {"memory": "4Gi", resource: "64Gi"}
+    assert container["resources"]["limits"] == {"memory": "68Gi", resource: "64Gi"}
 
 
 def test_cache_nodes_inherit_agent_values_except_size_and_node_selector():
@@ -364,13 +367,19 @@ def test_shared_disk_that_cannot_work_is_refused(agent, said):
         ({"extraMemoryGiB": None}, "133Gi"),
         ({"extraMemoryGiB": 3}, "136Gi"),
         ({"disks": [{"path": f"/mnt/{name}/kv", "sizeGiB": 3725} for name in "ab"]}, "140Gi"),
-        ({"sharedDisk": {"claimName": "kv", "sizeGiB": 7450}, "hugePages": True}, "11Gi"),
+        ({"sharedDisk": {"claimName": "kv", "sizeGiB": 7450}}, "140Gi"),
     ],
 )
 def test_memory_limit_allows_for_disks_and_can_be_raised(agent, limit):
     found = rendered({"agent": {"memoryGiB": 128} | agent})
     [container] = found["DaemonSet", "kvmesh-agent"]["spec"]["template"]["spec"]["containers"]
     assert container["resources"]["limits"]["memory"] == container["resources"]["requests"]["memory"] == limit
+
+
+def test_memory_limit_allows_for_huge_pages_and_the_request_does_not_count_them_twice():
+    found = rendered({"agent": {"memoryGiB": 128, "hugePages": True}})
+    [container] = found["DaemonSet", "kvmesh-agent"]["spec"]["template"]["spec"]["containers"]
+    assert [container["resources"][kind]["memory"] for kind in ("requests", "limits")] == ["4Gi", "132Gi"]
 
 
 def test_all_pods_get_the_service_account():

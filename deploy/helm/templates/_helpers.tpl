@@ -138,7 +138,11 @@ readinessProbe: # a rollout continues once the new pod has synced the cluster in
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
+  {{- if .placesMemory }}
+  capabilities: {drop: [ALL], add: [SYS_NICE]} # seccomp then allows mbind, which keeps the cache out of GPU memory
+  {{- else }}
   capabilities: {drop: [ALL]}
+  {{- end }}
 {{- end }}
 
 {{- define "kvmesh.mounts" -}}

@@ -33,6 +33,8 @@
 {{- $podMemory := ternary 4 (add $memory 4 (div $memory 128)) $agent.hugePages }}
 {{- /* A chunk on disk takes 750 bytes of memory, and SGLang's chunks may be as small as 1 MiB. */}}
 {{- $podMemory = add $podMemory (div $diskSize 1024) (int ($agent.extraMemoryGiB | default 0)) }}
+{{- /* With memory_hugetlb_accounting, which systemd 259 sets, huge pages count against the limit of memory too. */}}
+{{- $podLimit := add $podMemory (ternary $memory 0 $agent.hugePages) }}
 apiVersion: apps/v1
 kind: {{ if $claims }}StatefulSet{{ else }}DaemonSet{{ end }}
 metadata:
@@ -157,14 +159,14 @@ spec:
           resources:
             requests: {cpu: {{ quote $agent.cpu }}, memory: {{ $podMemory }}Gi}
             limits:
-              memory: {{ $podMemory }}Gi
+              memory: {{ $podLimit }}Gi
               {{- if $agent.hugePages }}
               hugepages-{{ $agent.hugePageSize | default "2Mi" }}: {{ $memory }}Gi
               {{- end }}
               {{- if $agent.rdma.enabled }}
               {{ quote $agent.rdma.resource }}: {{ int $agent.rdma.count }}
               {{- end }}
-          {{- include "kvmesh.containerSecurity" . | nindent 10 }}
+          {{- include "kvmesh.containerSecurity" (dict "placesMemory" (not $isCache)) | nindent 10 }}
           volumeMounts:
             - {name: socket, mountPath: /run/kvmesh}
             {{- include "kvmesh.mounts" . | nindent 12 }}

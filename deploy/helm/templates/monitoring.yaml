@@ -28,8 +28,9 @@ spec:
     - port: http
       authorization:
         credentials: {name: {{ .Values.secretName | quote }}, key: token}
-      relabelings: # the alerts expect this job
+      relabelings: # the alerts expect this job, and tell releases apart by their mesh
         - {action: replace, targetLabel: job, replacement: kvmesh}
+        - {action: replace, targetLabel: mesh, replacement: {{ quote $name }} }
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

@@ -283,8 +283,9 @@ def test_invalid_disk_setting_is_rejected(given: str, message: str) -> None:
 def test_stalled_disk_does_not_hold_up_the_writes_of_another(agents, tmp_path, monkeypatch, call):
     stalled, healthy = (tmp_path / name for name in ("stalled", "healthy"))
     resume = threading.Event()
+    real = getattr(Volume, call)
 
-    def stall(volume, *arguments, real=getattr(Volume, call)):
+    def stall(volume, *arguments):
         assert volume.path != stalled or resume.wait(30)
         return real(volume, *arguments)
 

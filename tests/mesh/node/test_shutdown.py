@@ -2,16 +2,24 @@
 
 import asyncio
 import errno
+import http.client
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
 from kvmesh.disk.volume import Volume
+from kvmesh.node.shutdown import Shutdown
 from kvmesh.provenance.fact_log import FactLog
+from kvmesh.transport.errors import SettingsError
+from kvmesh.web.port import listen
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.tiers.drains import fail_offers
 from tests.mesh.tiers.support import SPACE, Node, chain, held_up
 from tests.support import content
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.virtual_time
 
@@ -174,6 +182,7 @@ def test_waiting_for_a_disk_counts_toward_the_time_limit_of_writing_to_it(agents
     assert 0 < limit_s <= SHUTDOWN_S - 12
 
 
+@pytest.mark.usefixtures("without_free_space")
 def test_disk_that_fails_during_shutdown_logs_the_loss(agents, caplog, monkeypatch):
     def fail(*_):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -186,6 +195,7 @@ def test_disk_that_fails_during_shutdown_logs_the_loss(agents, caplog, monkeypat
     assert f"4 chunks in memory are lost: --disk {node.folders[0]} takes no writes" in caplog.text
 
 
+@pytest.mark.usefixtures("without_free_space")
 def test_time_limit_that_is_too_short_logs_the_loss(agents, caplog):
     node = Node(agents, disk_write="asked", shutdown_s=0)
     node.put(IN_MEMORY)
@@ -311,3 +321,39 @@ def test_drain_that_is_interrupted_while_it_waits_for_a_disk_logs_that(agents, c
     node.stop()
     other_agent.close()
     assert "the drain was interrupted before it moved any chunk" in caplog.text
+
+
+def test_agent_is_scraped_while_it_writes_its_memory_and_lets_its_successor_have_the_port(agents, monkeypatch):
+    def get(path):
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    port = free_port()
+    node = Node(agents, http_port=port)
+    with pytest.raises(SettingsError, match="is in use"):
+        listen("127.0.0.1", port)
+
+    begun = threading.Event()
+    resume = threading.Event()
+
+    async def save_memory(*_):
+        begun.set()
+        await asyncio.to_thread(resume.wait, 20)
+
+    monkeypatch.setattr(Shutdown, "save_memory", save_memory)
+    with ThreadPoolExecutor(1) as thread:
+        stopping = thread.submit(node.stop)
+        try:
+            assert begun.wait(20)
+            status, text = get("/metrics")
+            assert (status, "kvmesh_start_time_seconds" in text, "kvmesh_nodes" in text) == (200, True, False)
+            assert (get("/healthz")[0], get("/readyz")[0]) == (200, 503)
+            listen("127.0.0.1", port).close()
+        finally:
+            resume.set()
+        stopping.result()
+
+    with pytest.raises(ConnectionRefusedError):
+        get("/healthz")
