@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import socket
+from collections import deque
 from collections.abc import Iterator
 
 import pytest
@@ -190,6 +192,27 @@ def test_outgoing_messages_are_queued_until_the_handshake_completes() -> None:
     connection.outgoing.clear()
     assert connection.send(b"", b"x" * 255)
     assert bytes(connection.outgoing) == b"\x01\0\0\xff" + b"x" * 255
+
+
+def test_encrypted_bytes_that_arrive_with_the_end_of_the_handshake_are_received() -> None:
+    keys = ClusterKeys(lambda: (bytes(32),))
+    ours, peer = ZmtpConnection(CurveClient(keys, for_calls=False)), ZmtpConnection(CurveServer(keys))
+    ours.open(0.0)
+    while not peer.ready:
+        drain(ours, peer.take_outgoing()[0])
+        drain(peer, ours.take_outgoing()[0])
+
+    first, second = (peer, ours) if not ours.ready else (ours, peer)
+    assert not second.ready
+    ciphertext = bytes(first.record_cipher.encrypt(deque([frame(0, b"first")])))
+    drain(second, bytes(first.take_outgoing()[0]) + ciphertext)
+
+    received = memoryview(bytearray(100))
+    silent, other = socket.socketpair()
+    with silent, other:
+        silent.setblocking(False)
+        count = second.record_cipher.receive(silent, received)
+    assert received[:count] == frame(0, b"first")
 
 
 def test_later_zmtp_version_with_other_padding_and_metadata_is_accepted() -> None:
