@@ -251,7 +251,7 @@ test-model: $(MADE)/dev $(MADE)/package ## purge, drain and restarts against a m
 test-steady: $(MADE)/dev $(MADE)/package ## full caches and rollouts against a plain LRU
 	@$(BIN)/python -m pytest --long-form -q -n 2 tests/steady $(ARGS)
 
-test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA, systemd, a power cut, NFS and NUMA, in QEMU
+test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA, systemd, a power cut, NFS, SMB and NUMA, in QEMU
 	@echo "==> test-vm: Debian's kernel under software emulation, without a NIC" >&2
 	@KVMESH_VM="$(CURDIR)/.venv/vm" $(BIN)/python -m pytest -q -s tests/vm $(ARGS)
 

@@ -1,5 +1,5 @@
-"""RDMA over Soft-RoCE, the systemd unit, disk faults, NFS and NUMA. The checks are in guest/. Those of NUMA share a
-machine of their own. The others share one boot, and the power cut needs a second."""
+"""RDMA over Soft-RoCE, the systemd unit, disk faults, NFS, SMB and NUMA. The checks are in guest/. Those of NUMA
+share a machine of their own. The others share one boot, and the power cut needs a second."""
 
 import itertools
 import os
@@ -27,6 +27,7 @@ CHECKS = [
     "nfs.partition_that_outlasts_a_lock_leaves_the_slot_to_the_later_agent",
     "nfs.server_refuses_a_write_that_was_past_the_check_of_holder",
     "nfs.agent_takes_an_expired_lock_again_if_nobody_else_has",
+    "smb.new_agents_take_over_the_slots_of_killed_ones",
     "numa.idle_host_spreads_the_arena",
     "numa.full_page_cache_leaves_the_gpu_alone",
     "numa.puts_before_the_preallocation_leave_the_gpu_alone",

@@ -13,8 +13,9 @@ from pathlib import Path
 from kvmesh.disk.holder import DiskUser
 from kvmesh.disk.volume import Volume, aligned_buffer
 
-from .agents import Agent, chain, namespace
+from .agents import chain, namespace
 from .hosts import create_hosts, shell, wait_until
+from .slots import SlotAgent, check_takeover, start_at_once
 
 EXPORT = Path("/srv/share")
 LEASE_S = 10
@@ -52,63 +53,17 @@ def _set_link(host, *, is_up):
     shell(f"ip link set share{host} {'up' if is_up else 'down'}")
 
 
-class SlotAgent(Agent):
-    def __init__(self, host, name, folder):
-        own = f"--name {name} --socket /home/h{host}/run/{name} --mesh-port 0 --gossip-port 7961 --http-port off"
-        disk = f"--transports zmq --disk /nfs{host}/{folder.name}/{{slot}}:16MiB --disk-write all"
-        super().__init__(host, f"{own} {disk} --join 10.0.0.1:7961", variables={}, socket=name, waits=False)
-
-    def opened(self):
-        self.connect()
-        wait_until(lambda: self.disk()["state"] not in ("loading", "waits"), "the disk opens", 200)
-        assert self.disk()["state"] == "used", self.disk()
-        return self
-
-    def disk(self):
-        return self.mesh.stats()["disk"]["disks"][0]
-
-    def write(self, keys, *space):
-        written = self.disk()["written"] + len(keys)
-        self.put(keys, *space)
-        wait_until(lambda: self.disk()["written"] >= written, "the chunks are written")
-        wait_until(lambda: not self.mesh.stats()["disk"]["unwritten_chunks"], "no chunk waits")
-        return keys
-
-
-def _start_at_once(folder, *names):
-    agents = [SlotAgent(host, name, folder) for host, name in enumerate(names, 1)]
-    return [agent.opened() for agent in agents]
-
-
 def _digests(slot):
     return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in (slot / "kvmesh").iterdir()}
 
 
 def new_agents_take_over_the_slots_of_killed_ones():
-    folder = _new_folder("fleet")
-    agents = _start_at_once(folder, "a1", "a2", "a3")
-    assert sorted(Path(agent.disk()["path"]).name for agent in agents) == ["0", "1", "2"]
-
-    prompts = [agent.write(chain(10 * agent.host + number, 8)) for agent in agents for number in range(2)]
-    for agent in agents:
-        agent.kill()
-
-    agents = _start_at_once(folder, "b1", "b2", "b3")
-    for keys in prompts:
-        agents[0].wait_for_index(keys)
-    hits = [agents[0].get(keys, deadline_s=60) for keys in prompts]
-    print("slots:", sorted(os.listdir(folder)), "hits:", hits)
-    assert (sorted(os.listdir(folder)), hits) == (["0", "1", "2"], [8] * 6)
-
-    wait_until(lambda: agents[0].mesh.purge(all=True)["complete"], "a purge succeeds", interval_s=2)
-    assert all(data.read_bytes() == bytes(data.stat().st_size) for data in folder.glob("*/kvmesh/data"))
-    for agent in agents:
-        agent.kill()
+    check_takeover("nfs", _new_folder("fleet"))
 
 
 def partition_that_outlasts_a_lock_leaves_the_slot_to_the_later_agent():
     folder = _new_folder("partition")
-    [old] = _start_at_once(folder, "old")
+    [old] = start_at_once("nfs", folder, "old")
     kept = old.write(chain(1, 8))
     purged = old.write(chain(2, 8, PURGED), PURGED)
     time.sleep(2)  # until the records are synced
@@ -116,7 +71,7 @@ def partition_that_outlasts_a_lock_leaves_the_slot_to_the_later_agent():
     _set_link(1, is_up=False)
     old.put(chain(3, 8))
     time.sleep(2 * LEASE_S)
-    new = SlotAgent(2, "new", folder).opened()
+    new = SlotAgent("nfs", 2, "new", folder).opened()
     later = new.write(chain(4, 8))
     assert (os.listdir(folder), new.disk()["loaded"]) == (["0"], 16)
     assert not new.mesh.purge(tenant="purged")["complete"], "the old agent cannot know yet that it has lost its slot"
@@ -134,7 +89,7 @@ def partition_that_outlasts_a_lock_leaves_the_slot_to_the_later_agent():
     old.kill()
     assert _digests(folder / "0") == before
 
-    [last] = _start_at_once(folder, "last")
+    [last] = start_at_once("nfs", folder, "last")
     assert (last.get(kept), last.get(later), last.get(purged, PURGED), last.disk()["corrupt"]) == (8, 8, 0, 0)
     last.kill()
 
@@ -168,7 +123,7 @@ def _errno_of(call, *arguments):
 
 def agent_takes_an_expired_lock_again_if_nobody_else_has():
     folder = _new_folder("outage")
-    [agent] = _start_at_once(folder, "alone")
+    [agent] = start_at_once("nfs", folder, "alone")
     earlier = agent.write(chain(1, 8))
 
     for client in Path("/proc/fs/nfsd/clients").iterdir():  # Linux's server otherwise keeps a lock that nobody wants
@@ -183,7 +138,7 @@ def agent_takes_an_expired_lock_again_if_nobody_else_has():
         assert _errno_of(fcntl.flock, head, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
 
     agent.kill()
-    [agent] = _start_at_once(folder, "next")
+    [agent] = start_at_once("nfs", folder, "next")
     hits = agent.get(earlier), agent.get(later)
     assert hits == (8, 8), (hits, agent.disk())
     agent.kill()
