@@ -118,7 +118,7 @@ def replay(
     ] = ["0"],  # noqa: B006 - typer copies it
     disk_rate: Annotated[float, typer.Option(metavar="GB/S", help="Disk read bandwidth per node.")] = DISK_GB_PER_S,
     disk_write: Annotated[
-        str, typer.Option(metavar="asked|all", help="Which chunks to write to disk: asked (requested twice), or all.")
+        str, typer.Option(metavar="asked|all", help="Which chunks a full disk takes: asked (requested twice), or all.")
     ] = "asked",
     cache_nodes: Annotated[
         int, typer.Option(min=0, max=1024, metavar="N", help="Nodes without engines (kvmesh agent --cache-node).")
