@@ -94,8 +94,11 @@ class Offloader:
 
     def add(self, key: bytes, *, avoided: Collection[Disk] = ()) -> None:
         """Queue a chunk in memory for writing, unless a disk has it. `avoided`: disks that have no room for it."""
-        self._spare.discard(key)
-        self._idle_work.discard(key)
+        if key in self._spare:
+            self._spare.remove(key)
+            self._idle_work.discard(key)
+            self._refused_by.pop(key, None)
+
         chunk = None if self._is_written(key) else self._store.get(key)
         if chunk is None or key in self or not self._is_storable(chunk):
             return
@@ -132,8 +135,9 @@ class Offloader:
         room_bytes = sum(disk.size_bytes for disk in self._disks)
         for key in keys:
             room_bytes -= page_aligned(self._store.order.chunks[key].size_bytes)
-            for disk in self._disks if room_bytes >= 0 else ():
-                disk.index.begin_copy(key)  # protect it from eviction by the colder chunks written later
+            if room_bytes >= 0:  # otherwise hotter chunks need its room
+                for disk in self._disks:
+                    disk.index.begin_copy(key)  # protect it from eviction by the colder chunks written later
             self.add(key)
 
         while time.monotonic() < self._ends_s + DISK_END_S:  # a write is never cancelled: its thread uses the arena
@@ -156,15 +160,15 @@ class Offloader:
         self._timer = None
 
         usable = [disk for disk in self._disks if disk.takes_chunks]
-        usable = [disk for disk in usable if not disk.is_stalled] or usable
-        for disk in self._queues.keys() - usable:
+        for disk in self._queues.keys() - _responsive(usable):
             self._queues[disk].move_to(self._unplaced)
 
         # A loading disk may already hold these chunks, so wait for it, except at shutdown.
         is_stopping = self._ends_s is not None
         is_loading = any(disk.is_loading and not disk.is_stalled for disk in self._disks)
         can_place = bool(usable) and (is_stopping or not is_loading)
-        if can_place and not (is_stopping or self._unplaced or all(self._queues[disk] for disk in usable)):
+        has_idle_disk = not (self._unplaced or all(self._queues[disk] for disk in usable))
+        if can_place and has_idle_disk and not is_stopping:
             self._release_spare(usable)
         if can_place:
             count = len(self._unplaced) if is_stopping else PLACED_AT_ONCE
@@ -197,7 +201,7 @@ class Offloader:
             for chunk in self._prefix_first(key, self._unplaced, set()):
                 self._unplaced.discard(chunk.key)
                 refusing = self._refused_by.get(chunk.key, ())
-                self._place(chunk, [disk for disk in usable if disk not in refusing])
+                self._place(chunk, _responsive([disk for disk in usable if disk not in refusing]))
 
     def _place(self, chunk: Chunk, disks: Sequence[Disk]) -> None:
         """Queue a chunk for one of `disks`, with the part of its prefix that must be copied there."""
@@ -328,6 +332,11 @@ class Offloader:
             if disk.has(key):
                 return True
         return False
+
+
+def _responsive(disks: list[Disk]) -> list[Disk]:
+    """The disks that do not stall; all of them if each does."""
+    return [disk for disk in disks if not disk.is_stalled] or disks
 
 
 def _size_of(chunk: Chunk) -> int:
