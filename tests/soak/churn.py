@@ -14,6 +14,8 @@ import urllib.request
 import kvmesh
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 from tests.soak import account
+from tests.soak.small_tables import CENSUS_FOLDER
+from tests.soak.table_trends import TableTrends
 from tests.soak.traffic import CLIENTS, Traffic
 from tests.soak.trends import Trends
 from tests.support.cluster import Cluster, Process
@@ -67,9 +69,11 @@ class Hosts:
             if kind == "vllm":
                 urllib.request.urlopen(f"{engine.ready['url']}/update", json.dumps(fields).encode(), 60).close()
 
+    def node_pids(self):
+        return {process.name: process.pid for process in (self.controller, self.router, *self.agents.values())}
+
     def lasting_pids(self):
-        processes = [self.controller, self.router, *self.agents.values(), *(pair[0] for pair in self.engines.values())]
-        return {process.name: process.pid for process in processes}
+        return self.node_pids() | {engine.name: engine.pid for engine, _ in self.engines.values()}
 
 
 def churn(folder, seconds, seed, *, report):
@@ -81,7 +85,7 @@ def churn(folder, seconds, seed, *, report):
     quarter_days = max(round(seconds / 4 / DAY_S), 1)
     findings = []
 
-    environment = {"KVMESH_KEY_FILE": str(folder / "cluster.key")}
+    environment = {"KVMESH_KEY_FILE": str(folder / "cluster.key"), CENSUS_FOLDER: str(folder)}
     with Cluster(folder, environment, program=(*WITH_SMALL_TABLES, "kvmesh.cli")) as cluster:
         hosts = Hosts(cluster)
         for name in (*LASTING_ENGINES, ROLLING):
@@ -91,6 +95,7 @@ def churn(folder, seconds, seed, *, report):
 
         traffic = Traffic(f"http://{hosts.router.ready['proxy_address']}", seed)
         trends = Trends(hosts.lasting_pids(), traffic.counts)
+        tables = TableTrends(folder, hosts.node_pids())
         began = time.monotonic()
         traffic.start()
         trends.start()
@@ -103,6 +108,7 @@ def churn(folder, seconds, seed, *, report):
 
                 if (day + 1) % quarter_days == 0:
                     trends.end_quarter()
+                    tables.end_quarter()
                 report(f"{time.monotonic() - began:6.0f} s  day {day}: {traffic.counts['requests']} requests")
         finally:
             traffic.is_ending = True
@@ -113,6 +119,7 @@ def churn(folder, seconds, seed, *, report):
         findings += _missing_evidence(hosts)
         findings += account.logs(cluster.processes)
 
+    report(tables.table())
     report(f"failed requests: {dict(traffic.failures)}")
     if traffic.failures.total() > CLIENTS * 2 * quarter_days:
         findings.append("more requests have failed than the engines' crashes explain")

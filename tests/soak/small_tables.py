@@ -2,24 +2,49 @@
 
 At the request rate of two cores, the default bounds take hours to reach, and a table that is filling looks like a leak.
 These fill in the soak's first quarter, as its small caches do. `tests.days.bounded_tables` explains the tables.
+
+At `CENSUS_SIGNAL` the process writes the sizes of its tables to ``$SOAK_CENSUS/PID.json``.
 """
 
+import asyncio
 import functools
+import gc
+import json
+import os
 import pkgutil
 import runpy
+import signal
 import sys
+import warnings
+from pathlib import Path
 
+from tests.days.census import table_sizes
+
+CENSUS_SIGNAL = signal.SIGUSR1
+CENSUS_FOLDER = "SOAK_CENSUS"
 CACHED_CALLS_MAX = 128
 NODE_BOUNDS = {
+    "kvmesh.breaks.detector.MEMORY_BYTES_MAX": 1 << 18,
     "kvmesh.discovery.Journal.__init__.__kwdefaults__": {"ring_entries": 4096},
+    "kvmesh.discovery.journal.departures.TOTALS_MAX": 64,
     "kvmesh.discovery.journal.index._EQUAL_MAX": 512,
+    "kvmesh.disk.asked.WANTED_MAX": 256,
+    "kvmesh.fetch.directory.NAMED_CHUNKS_MAX": 512,
     "kvmesh.protocol.messages.SESSION_SPACES_MAX": 48,
     "kvmesh.provenance.display_names.LABELLED_CHUNKS_MAX": 1024,
+    "kvmesh.purge.matching.VERDICTS_MAX": 128,
+    "kvmesh.queries.usage.GETS_REMEMBERED_MAX": 64,
+    "kvmesh.queries.usage.PREFIXES_REMEMBERED_MAX": 64,
+    "kvmesh.routing.account.CACHE_TOKENS_ASSUMED": 4096,
+    "kvmesh.routing.account.CACHE_TOKENS_MAX": 16_384,
     "kvmesh.routing.history.TABLE_BYTES_MAX": 1 << 20,
     "kvmesh.routing.reported_prompts.LOSSES_MAX": 256,
     "kvmesh.routing.reported_prompts.TABLE_BYTES_MAX": 1 << 18,
     "kvmesh.store.chains.PROMPT_ENDS_MAX": 512,
+    "kvmesh.store.store.REFUSED_REMEMBERED_MAX": 256,
     "kvmesh.tiers.hints.TURNS_MAX": 128,
+    "kvmesh.tiers.peer_reads.EXPECTED_MAX": 512,
+    "kvmesh.web.history.SPAN_S": 60.0,
 }
 CONNECTOR_BOUNDS = {
     "kvmesh.engines.sglang.labels.GENERATION_PAGES_MIN": 4096,
@@ -43,8 +68,31 @@ def _small_lru_cache(maxsize=128, typed=False, real=functools.lru_cache):
     return real(maxsize, typed)
 
 
+def _write_census(_signal, _frame):
+    """A child counts, so that counting does not add to the memory of the process."""
+    path = Path(os.environ[CENSUS_FOLDER], f"{os.getpid()}.json")
+    loop = asyncio.get_running_loop()
+    with warnings.catch_warnings(action="ignore"):  # the child needs none of the other threads
+        child = os.fork()
+    if child:
+        os.waitpid(child, 0)
+        return
+
+    try:
+        if not os.fork():  # the process does not wait for its grandchild
+            os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+            gc.unfreeze()  # a node freezes what it has at its start, which hides the roots
+            sizes = table_sizes(loop)
+            sizes["all of Python's blocks"] = sys.getallocatedblocks()
+            path.with_suffix(".new").write_text(json.dumps(sizes))
+            path.with_suffix(".new").rename(path)
+    finally:
+        os._exit(0)
+
+
 if __name__ == "__main__":
     assert "kvmesh" not in sys.modules, "its caches are made when it is imported"
     functools.lru_cache = _small_lru_cache
     lower(NODE_BOUNDS)
+    signal.signal(CENSUS_SIGNAL, _write_census)
     runpy.run_module(sys.argv.pop(1), run_name="__main__")
