@@ -30,7 +30,7 @@ LINKS := $(CURDIR)/build/links
 LINKS_METADATA := build/links/kvmesh_links-0.dist-info
 SOURCE_TESTS := $(addprefix tests/mesh/engines/,test_engine_names.py test_format_variables.py \
 	vllm/test_request_inputs.py vllm/test_connector_places.py vllm/test_weight_names.py vllm/test_purge_names.py \
-	sglang/test_weight_names.py)
+	sglang/test_weight_names.py) tests/mesh/router/test_paths.py
 VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py test_families.py \
 	test_load_order.py test_real_config.py test_real_sizes.py test_workers.py test_gpu_states.py \

@@ -62,6 +62,12 @@ class PromptHashes(NamedTuple):
         """The hash of the whole prompt, excluding the last partial block of a plain completion prompt."""
         return self.prefixes[-1]
 
+    def thinned(self, prefixes_max: int) -> PromptHashes:
+        """With at most so many evenly spaced prefixes, among them the last."""
+        step = -(-len(self.prefixes) // prefixes_max)
+        first = (len(self.prefixes) - 1) % step
+        return self._replace(prefixes=self.prefixes[first::step], prefix_bytes=self.prefix_bytes[first::step])
+
 
 class _Chain:
     def __init__(self, key: bytes, scope: bytes) -> None:

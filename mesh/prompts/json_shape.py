@@ -78,6 +78,11 @@ class JsonShape:
             return f"more than {BYTES_MAX // MIB} MiB of JSON"
         return ""
 
+    @property
+    def decoded_bytes(self) -> int:
+        """An estimate of the memory that the text takes once it is decoded, hashed and converted."""
+        return 2 * self.size_bytes + 300 * self.containers + 60 * (self.values + self.token_ids)
+
     def add(self, block: bytes) -> None:
         """Count the next block."""
         offset = self.size_bytes
@@ -155,24 +160,28 @@ async def shape_of(text: bytes) -> JsonShape:
     return shape
 
 
-async def is_surely_small(text: bytes) -> bool:
-    """Whether a text is within the limits even if its strings count too. That takes a tenth of `shape_of`'s time."""
-    if len(text) <= CONTAINERS_MAX:
-        return True
-    if len(text) > BYTES_MAX:
-        return False
+async def rough_shape_of(text: bytes) -> JsonShape:
+    """Upper bounds of a text's containers and values, up to a limit: what is in strings counts too, and so do token
+    ids. That takes a tenth of `shape_of`'s time."""
+    if len(text) <= START_BYTES:
+        return JsonShape(len(text), len(text) // 2, len(text) // 2)
 
-    containers = values = 0
+    shape = JsonShape(len(text))
     for offset in range(0, len(text), BLOCK_BYTES):
+        if shape.excess:
+            break
         if offset:
             await asyncio.sleep(0)
 
         codes = np.frombuffer(memoryview(text)[offset : offset + BLOCK_BYTES], np.uint8)
-        containers += int(np.count_nonzero((codes | _LOWER_CASE_BIT) == _BRACE))
-        values += int(np.count_nonzero(codes == _COMMA)) + int(np.count_nonzero(codes == _QUOTE)) // 2
-        if containers > CONTAINERS_MAX or values > VALUES_MAX:
-            return False
-    return True
+        shape.containers += int(np.count_nonzero((codes | _LOWER_CASE_BIT) == _BRACE))
+        shape.values += int(np.count_nonzero(codes == _COMMA)) + int(np.count_nonzero(codes == _QUOTE)) // 2
+    return shape
+
+
+async def is_surely_small(text: bytes) -> bool:
+    """Whether a text is within the limits even if its strings count too."""
+    return len(text) <= CONTAINERS_MAX or not (await rough_shape_of(text)).excess
 
 
 def _name(text: bytes) -> str | None:

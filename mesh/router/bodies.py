@@ -1,7 +1,7 @@
 """Reads request bodies, with a size limit per body and a memory budget for all of them. Runs on the event loop.
 
-A body stays in memory until its response begins, and takes about three times its size while it is tokenized. Bytes
-count when they arrive, so a client cannot reserve memory by announcing a length. Decompressed bytes count as well.
+A body stays in memory until its response begins; `decoded_memory` bounds what it becomes meanwhile. Bytes count when
+they arrive, so a client cannot reserve memory by announcing a length. Decompressed bytes count as well.
 """
 
 from __future__ import annotations

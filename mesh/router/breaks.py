@@ -16,6 +16,7 @@ from kvmesh.breaks.parts import parts_of
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.prompts.body import Body
 from kvmesh.protocol.responses.stats import BreakRow
+from kvmesh.router.decoded_memory import Release
 
 CLIENTS_COUNTED_MAX: Final = 16
 CLIENTS_SHOWN_MAX: Final = 3
@@ -79,17 +80,37 @@ class Analysis:
         self._client = client_name(user_agent)
         self._model = ""
         self._break: Break | None = None
+        self._release: Release | None = None
+
+    def defer(self, release: Release | None) -> None:
+        """Keep the decoded request until `run`, so that the analysis does not delay it. `release` returns its memory.
+        Without that, the request is compared now, although its engine may still refuse it."""
+        self._release = release
+        if release is None:
+            self._compare()
 
     def run(self, model: str) -> None:
-        """Look for a prefix-cache break, then free the request's text. Call once an engine has accepted the request."""
-        request = self._request
-        self._request = None
+        """Look for a prefix-cache break. Call once an engine has accepted the request."""
         self._model = model
+        self._compare()
+
+    def drop_request(self) -> None:
+        """Free the decoded request. Idempotent."""
+        self._request = None
+        self._scope = b""
+        if self._release is not None:
+            self._release()
+            self._release = None
+
+    def _compare(self) -> None:
+        request = self._request
+        scope = self._scope
+        self.drop_request()
         if request is None:
             return
 
         with suppress(UnicodeError, RecursionError, TypeError, AttributeError):  # only the engine validates it
-            fingerprint, prefix_break = self._counts.detector.add(self._scope, parts_of(self._path, request), self.tag)
+            fingerprint, prefix_break = self._counts.detector.add(scope, parts_of(self._path, request), self.tag)
             if (
                 prefix_break is not None and prefix_break.cause != "system_appended"
             ):  # an appended system message may or may not break the prefix: only the chunk keys tell

@@ -1,11 +1,12 @@
 """Control requests, which change or query one engine's state. Load balancing would send them to an arbitrary engine.
 
-| request | goes to |
+| request (see `paths`) | goes to |
 |---|---|
-| any of these with the header ``x-kvmesh-node`` | the engine of that node, or with that URL |
+| any but inference and stored responses, with ``x-kvmesh-node`` | the engine of that node, or with that URL |
 | load or unload a LoRA adapter | all engines of the model |
-| sleep, wake, pause, resume, reset, update weights | all engines with ``--control-all``; else it is refused |
-| ``/metrics``, ``/is_sleeping``, ``/is_paused`` | none: the refusal says where to ask |
+| any other change: sleep, pause, reset, update weights | all engines with ``--control-all``; else it is refused |
+| a question, such as ``/metrics`` or ``/is_paused`` | none: the refusal says where to ask |
+| an unknown path, unless it is a GET or names a served model | none: it may change an engine |
 
 If there is only one engine, it gets every control request. A call goes to no engine unless all of its targets accept
 the client's API key. Runs on the event loop.
@@ -24,36 +25,24 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from kvmesh.prompts.upload import upload_of
+from kvmesh.router import paths
 from kvmesh.router.admission import NEEDS_KEY, Admission
 from kvmesh.router.api_keys import Client, key_in
 from kvmesh.router.engine import Engine
 from kvmesh.router.headers import passed, to_engine
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.refusal import error_text, hide_details, refusal
+from kvmesh.router.stored_responses import id_in_path
 
 NODE_HEADER: Final = "x-kvmesh-node"
-LOADS_ADAPTER: Final = ("/v1/load_lora_adapter", "/load_lora_adapter", "/load_lora_adapter_from_tensors")
-UNLOADS_ADAPTER: Final = ("/v1/unload_lora_adapter", "/unload_lora_adapter")
-CHANGES: Final = frozenset((
-    # vLLM
-    "/sleep", "/wake_up", "/pause", "/resume", "/reset_prefix_cache", "/reset_mm_cache", "/reset_encoder_cache",
-    "/release_kv_cache_memory", "/collective_rpc", "/init_weight_transfer_engine", "/start_weight_update",
-    "/start_draft_weight_update", "/update_weights", "/finish_weight_update", "/update_weight_version",
-    # SGLang
-    "/pause_generation", "/continue_generation", "/release_memory_occupation", "/resume_memory_occupation",
-    "/flush_cache", "/hicache/storage-backend", "/hicache/storage-backend/clear", "/begin_weight_update",
-    "/end_weight_update", "/update_weights_from_disk", "/update_weights_from_distributed", "/update_weights_from_ipc",
-    "/update_weights_from_tensor",
-))  # fmt: skip
-QUESTIONS: Final = ("/metrics", "/is_sleeping", "/is_paused")
-CONTROL_PATHS: Final = frozenset((*LOADS_ADAPTER, *UNLOADS_ADAPTER, *CHANGES, *QUESTIONS))
+SAFE_METHODS: Final = (hdrs.METH_GET, hdrs.METH_HEAD, hdrs.METH_OPTIONS)
 _RELEASES: Final = {"/release_memory_occupation": True, "/resume_memory_occupation": False}
 """SGLang does not report that it has released its memory, so the router tracks these calls."""
 NAMES_SHOWN_MAX: Final = 8
 
 
 class Call(NamedTuple):
-    """A request to one of `CONTROL_PATHS`."""
+    """A request."""
 
     method: str
     target: str
@@ -64,7 +53,12 @@ class Call(NamedTuple):
     @property
     def path(self) -> str:
         """The path without the query."""
-        return control_path(self.target)
+        return paths.normalized(self.target)
+
+    @property
+    def client(self) -> Client:
+        """Its sender."""
+        return Client(key_in(self.headers), self.method, self.target.partition("?")[0])
 
 
 class _Adapter(msgspec.Struct):
@@ -73,14 +67,9 @@ class _Adapter(msgspec.Struct):
     """kvmesh's own field: the base model, needed if the engines serve several."""
 
 
-def control_path(target: str) -> str:
-    """The request's path, normalized as engines do for routing: percent-decoded, without query or trailing slash."""
-    return URL.build(path=target.partition("?")[0], encoded=True).path.rstrip("/")
-
-
 def is_control(method: str, target: str) -> bool:
     """Whether a request is a control call. Any engine can respond to a browser's ``OPTIONS``."""
-    return method != hdrs.METH_OPTIONS and control_path(target) in CONTROL_PATHS
+    return method != hdrs.METH_OPTIONS and paths.is_control(paths.normalized(target))
 
 
 class Control:
@@ -96,19 +85,43 @@ class Control:
 
     async def call(self, call: Call, engines: Sequence[Engine]) -> web.Response:
         """Forward `call` to its targets among `engines` (not empty), and return the response for the client."""
-        client = Client(key_in(call.headers), call.method, call.target.partition("?")[0])
+        client = call.client
         closed = set(await self._admission.closed(client, engines))
         targets = self._targets(call, engines, closed)
         if isinstance(targets, web.Response):
-            if self._engines.keys.knows(client):
-                return targets
-            return refusal(401, f"{NEEDS_KEY}; if there are several, also the header {NODE_HEADER}", is_public=True)
+            return self._for_client(targets, client)
 
         response = await self._call(call, client, targets)
         if not closed.isdisjoint(targets):
             response.headers.popall(NODE_HEADER, None)
             hide_details(response)
         return response
+
+    async def only_server(self, call: Call, model: str, engines: Sequence[Engine]) -> Engine | web.Response | None:
+        """The one of `engines` that a request must go to, or its refusal. None if it may be balanced. This is for the
+        requests that are forwarded, and so may stream: all for which the router does not `call` engines itself."""
+        path = call.path
+        if path in paths.INFERENCE or id_in_path(path) or call.method == hdrs.METH_OPTIONS or not engines:
+            return None
+        if not call.headers.get(NODE_HEADER) and self._may_balance(call, model):
+            return None
+
+        closed = set(await self._admission.closed(call.client, engines))
+        targets = _named(call, engines, closed)
+        if targets is None:
+            why = "this call may change an engine, and there are several"
+            targets = refusal(400, f"{why}: {_hint(engines, closed)}")
+        return self._for_client(targets, call.client) if isinstance(targets, web.Response) else targets[0]
+
+    def _may_balance(self, call: Call, model: str) -> bool:
+        if paths.is_known(call.path):
+            return not paths.is_control(call.path)
+        return call.method in SAFE_METHODS or self._engines.models.is_known(model)
+
+    def _for_client(self, refused: web.Response, client: Client) -> web.Response:
+        if self._engines.keys.knows(client):
+            return refused
+        return refusal(401, f"{NEEDS_KEY}; if there are several, also the header {NODE_HEADER}", is_public=True)
 
     async def _call(self, call: Call, client: Client, targets: Sequence[Engine]) -> web.Response:
         refusals = await asyncio.gather(*(self._refusal_at(engine, client) for engine in targets))
@@ -137,26 +150,19 @@ class Control:
     def _targets(
         self, call: Call, engines: Sequence[Engine], closed: Collection[Engine]
     ) -> Sequence[Engine] | web.Response:
-        path = call.path
-        nodes = _listed(sorted({engine.node for engine in engines if engine not in closed}))
-        name = call.headers.get(NODE_HEADER, "")
-        if name:
-            named = [engine for engine in engines if name in (engine.node, engine.url)]
-            if len(named) > 1:
-                urls = _listed([engine.url for engine in named])
-                return refusal(400, f"that node has several engines: set {NODE_HEADER} to one of {urls}")
-            return named or refusal(404, f"{NODE_HEADER} names no engine; they are on {nodes}")
-        if len(engines) == 1:
-            return engines
+        named = _named(call, engines, closed)
+        if named is not None:
+            return named
 
-        hint = f"name one in the header {NODE_HEADER} ({nodes})"
+        path = call.path
+        hint = _hint(engines, closed)
         if path == "/metrics":
             return refusal(404, f"the router's metrics are at its --http-port. Scrape each engine itself, or {hint}")
-        if path in QUESTIONS:
+        if path in paths.QUESTIONS:
             return refusal(400, f"there are several engines: {hint}")
 
         up = [engine for engine in engines if engine.is_up] or engines
-        if path not in CHANGES:
+        if path in (*paths.LOADS_ADAPTER, *paths.UNLOADS_ADAPTER):
             return _for_adapter(call, [engine for engine in up if engine not in closed] or up, hint)
         if self._reaches_all:
             return up
@@ -179,11 +185,32 @@ class Control:
         except (aiohttp.ClientError, TimeoutError) as error:
             return refusal(502, f"{engine.url}: {error_text(error)}")
 
-        if answer.ok and call.path not in QUESTIONS:
+        if answer.ok and call.path not in paths.QUESTIONS:
             for rank in self._engines.ranks_of(engine):
                 rank.state.slept(time.monotonic(), is_released=_RELEASES.get(call.path))
             await self._engines.check_now(engine, key_in(call.headers))  # the next request must see the change
         return response
+
+
+def _named(call: Call, engines: Sequence[Engine], closed: Collection[Engine]) -> Sequence[Engine] | web.Response | None:
+    """The engine that a call names, or the only one. None if it names none of several."""
+    name = call.headers.get(NODE_HEADER, "")
+    if not name:
+        return engines if len(engines) == 1 else None
+
+    named = [engine for engine in engines if name in (engine.node, engine.url)]
+    if len(named) > 1:
+        urls = _listed([engine.url for engine in named])
+        return refusal(400, f"that node has several engines: set {NODE_HEADER} to one of {urls}")
+    return named or refusal(404, f"{NODE_HEADER} names no engine; they are on {_nodes(engines, closed)}")
+
+
+def _nodes(engines: Sequence[Engine], closed: Collection[Engine]) -> str:
+    return _listed(sorted({engine.node for engine in engines if engine not in closed}))
+
+
+def _hint(engines: Sequence[Engine], closed: Collection[Engine]) -> str:
+    return f"name one in the header {NODE_HEADER} ({_nodes(engines, closed)})"
 
 
 def _for_adapter(call: Call, engines: Sequence[Engine], hint: str) -> Sequence[Engine] | web.Response:
@@ -191,11 +218,11 @@ def _for_adapter(call: Call, engines: Sequence[Engine], hint: str) -> Sequence[E
     try:
         adapter = msgspec.json.decode(call.body, type=_Adapter)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return engines[:1]  # let one engine report the invalid body
+        adapter = _Adapter()  # the engines judge it: their parser accepts more
 
-    if call.path in UNLOADS_ADAPTER:
+    if call.path in paths.UNLOADS_ADAPTER:
         with_adapter = [engine for engine in engines if adapter.lora_name in engine.models or not engine.models]
-        return with_adapter or engines[:1]
+        return with_adapter or engines
     if adapter.model:
         with_model = [engine for engine in engines if adapter.model in engine.models]
         return with_model or refusal(404, "no engine serves that model")

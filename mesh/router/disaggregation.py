@@ -22,6 +22,7 @@ import msgspec
 from kvmesh.prompts.one_token import with_one_token
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Handover, handover_in
 from kvmesh.router.connections import UNREACHABLE, is_cut_off, is_own_fault
+from kvmesh.router.crashes import Trial
 from kvmesh.router.engine import Attempt
 from kvmesh.router.prefill_choice import Prefill
 from kvmesh.router.refusal import error_text
@@ -62,11 +63,18 @@ class DisaggregatedRequest:
     """A request that runs on a prefill engine and a decode engine. The prefill is cancelled when `scope` exits."""
 
     def __init__(
-        self, scope: ExitStack, prefill: Prefill, model: str, signal: SignalFailure, warnings: ThrottledLog
+        self,
+        scope: ExitStack,
+        prefill: Prefill,
+        model: str,
+        trial: Trial,
+        signal: SignalFailure,
+        warnings: ThrottledLog,
     ) -> None:
         self._scope = scope
         self._prefill = prefill
         self._model = model
+        self._trial = trial
         self._signal = signal
         self._warnings = warnings
 
@@ -86,8 +94,8 @@ class DisaggregatedRequest:
         `to_decoder` propagate."""
         expected = self._prefill.expected
         fields: Fields = _fields.decode(body)
-        prefill_body = _prefill_body(fields, path, expected.id)
-        prefilling = self._prefilling = asyncio.ensure_future(self._ask_prefiller(to_prefiller, prefill_body))
+        asking = self._ask_prefiller(lambda: to_prefiller(_prefill_body(fields, path, expected.id)))
+        prefilling = self._prefilling = asyncio.ensure_future(asking)
         prefilling.add_done_callback(_forget_cancellation)
         self._scope.callback(prefilling.cancel)
         self._scope.callback(self._log_refusal)
@@ -116,15 +124,16 @@ class DisaggregatedRequest:
             await asyncio.wait([self._prefilling], timeout=USAGE_WAIT_S)
         return self._cached_tokens
 
-    async def _ask_prefiller(self, send: Send, body: bytes) -> Handover | None:
+    async def _ask_prefiller(self, send: Callable[[], Awaitable[Begun]]) -> Handover | None:
         """Send the prefill request. Returns its handover, or None if it has failed."""
         engine = self._prefill.engine
         handover = None
+        is_reached = True
         with Attempt(engine, self._model, self._prefill.work) as attempt:
             self._scope.callback(self._blame_if_valid, attempt)
             try:
                 async with attempt.watched(may_move=lambda: True):  # fallback: the decode engine prefills
-                    answer, data = await send(body)
+                    answer, data = await send()
                     async with answer:
                         attempt.begin(answer.status, answer.headers)
                         data += await answer.content.read()
@@ -145,7 +154,10 @@ class DisaggregatedRequest:
                     attempt.broken = fault
                     if isinstance(error, UNREACHABLE):
                         engine.unreachable(fault, is_cut_off=is_cut_off(error))
+                        is_reached = False
 
+        if attempt.fault and is_reached:
+            self._trial.failed(engine)
         if handover is None:  # a prefill that has succeeded signals its own end, after its last save
             self._signal(self._prefill.expected.node, self._prefill.expected.id)
         self.has_failed = handover is None

@@ -39,6 +39,8 @@ class Engine:
     """The served model names; empty if unknown."""
     base_models: Collection[str] = ()
     """`models` without the LoRA adapters."""
+    adapter_requests: Counter[str] = field(default_factory=Counter)
+    """This router's open requests for each LoRA adapter."""
     context_tokens: int = 0
     """The engine's ``max_model_len``; 0 if it is unknown."""
     statuses: Counter[int] = field(default_factory=lambda: Counter({200: 0}))
@@ -159,6 +161,8 @@ class Attempt:
 
         now = time.monotonic()
         engine.account.add(self._work, now)
+        if self._model:
+            engine.adapter_requests[self._model] += 1
         if is_inference:
             engine.state.sent(self._model, now, is_stream=is_stream)
 
@@ -227,6 +231,8 @@ class Attempt:
         state = self.engine.state
         now = time.monotonic()
         self.engine.account.end(self._work, now)
+        if self._model:
+            self.engine.adapter_requests -= Counter((self._model,))
         if not self._is_inference:
             return
 

@@ -14,6 +14,7 @@ from google.protobuf.struct_pb2 import ListValue
 
 from kvmesh.router.admission import NO_ACCESS
 from kvmesh.router.api_keys import Client, key_in
+from kvmesh.router.crashes import Trial
 from kvmesh.router.decision import Decision
 from kvmesh.router.engine import Attempt
 from kvmesh.router.headers import PREFILLER, RANK, SIDECAR_TARGETS
@@ -48,6 +49,8 @@ class Exchange:
         """False if the gateway does not send the body to the picker."""
         self.has_begun = False
         """The first bytes of the engine's response have arrived."""
+        self.has_ended = False
+        """So have its last bytes."""
 
         self.record = Record()
         self.attempts: list[Attempt] = []
@@ -84,6 +87,8 @@ class Exchange:
             self.is_complete |= part.end_of_stream or self.is_buffered
         elif kind == "request_trailers":
             self.is_complete = True
+        else:
+            self.has_ended = kind == "response_trailers" or part.end_of_stream
 
         if (kind, DUPLEX) in (("request_body", self._request_mode), ("response_body", self._response_mode)):
             streamed = getattr(answer, kind).response.body_mutation.streamed_response
@@ -91,7 +96,7 @@ class Exchange:
             streamed.end_of_stream = part.end_of_stream
         return answer
 
-    def send(self, decision: Decision, running: ExitStack) -> None:
+    def send(self, decision: Decision, trial: Trial, running: ExitStack) -> None:
         """Count the request as running at its engines."""
         self.record.engine = decision.engine
         self.record.reason = decision.reason
@@ -105,6 +110,17 @@ class Exchange:
 
         for attempt in self.attempts:
             running.callback(attempt.blame)  # a picker cannot retry to learn whose fault an error is
+        running.callback(self._end_trial, trial)
+
+    def _end_trial(self, trial: Trial) -> None:
+        """A response without its end may mean that the engine has died, or only that the client has left."""
+        first = self.attempts[0]
+        is_cut = first.response is None or (self.sees_output and not self.has_ended)
+        if first.fault or is_cut:
+            for attempt in self.attempts:
+                trial.failed(attempt.engine, trusts_health=not first.fault)
+        elif first.has_output:
+            trial.succeeded()
 
     @property
     def client(self) -> Client:

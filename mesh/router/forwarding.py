@@ -73,10 +73,12 @@ async def send(
     if request.path in PATHS:  # the router reads these responses
         headers.popall(hdrs.ACCEPT_ENCODING, None)
 
+    upload = upload_of(body)
+    del body, with_tag  # a changed copy is freed once it is sent
     answer = await session.request(
         request.method,
         URL(engine.url + request.rel_url.raw_path_qs, encoded=True),
-        data=upload_of(body),
+        data=upload,
         headers=headers,
         allow_redirects=False,
     )

@@ -38,14 +38,17 @@ from kvmesh.node.addresses import bind_address, join_host_port
 from kvmesh.router import stored_responses
 from kvmesh.router.bodies import BODY_BYTES_MAX, Body
 from kvmesh.router.control import NODE_HEADER, Call, is_control
+from kvmesh.router.crashes import Trial
 from kvmesh.router.decision import Decision
 from kvmesh.router.engine import Engine
 from kvmesh.router.exchange import Exchange, add_addresses, add_tag, read_headers, respond, set_headers
 from kvmesh.router.headers import RANK
+from kvmesh.router.intake import Prepared
 from kvmesh.router.refusal import hide_details
 from kvmesh.router.response_reader import FAILED
 from kvmesh.router.server import Proxy
 from kvmesh.router.statistics import LOGGED_CHARS_MAX
+from kvmesh.router.tries import Tries
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import MIB
@@ -98,16 +101,17 @@ class EndpointPicker:
                     return
 
                 if exchange.is_complete:
-                    selected = await self._select(exchange, share)
+                    selected = await self._select(exchange, share, running)
                     if isinstance(selected, web.Response):
                         yield respond(exchange, selected)
                         return
 
                     decision = selected
-                    _route(exchange, decision, delayed, running)
+                    _route(exchange, decision, delayed)
                     for answer in delayed:
                         yield answer
                     delayed.clear()
+                    del message, answer  # each may have the whole body
                     share.release()
                 elif exchange.is_buffered:
                     yield delayed.pop()
@@ -131,39 +135,68 @@ class EndpointPicker:
             return refused
         return share.grow(new_bytes)
 
-    async def _select(self, exchange: Exchange, share: Body) -> Decision | web.Response:
+    async def _select(self, exchange: Exchange, share: Body, running: ExitStack) -> Decision | web.Response:
+        """Choose the engine, and count the request as running there until `running` exits."""
         target = exchange.headers.get(":path", "")
-        method = exchange.headers.get(":method", "POST")
-        body = bytes(exchange.body)
-        allowed = [engine for engine in self._proxy.engines.servers() if _is_ready(engine, exchange.subset)]
-        if is_control(method, target) and allowed and exchange.has_body:
+        headers = {name: value for name, value in exchange.headers.items() if not name.startswith(":")}
+        call = Call(exchange.headers.get(":method", "POST"), target, headers, bytes(exchange.body))
+
+        def allowed() -> list[Engine]:
+            return [engine for engine in self._proxy.engines.servers() if _is_in(engine, exchange.subset)]
+
+        if is_control(call.method, target) and exchange.has_body and (engines := allowed()):
             # A gateway sends a request to one engine, so the router makes these calls itself.
-            headers = {name: value for name, value in exchange.headers.items() if not name.startswith(":")}
-            return await self._proxy.control.call(Call(method, target, headers, body), allowed)
+            return await self._proxy.control.call(call, engines)
 
         prepared = await self._proxy.intake.prepare(
-            target, body, exchange.headers, exchange.client, exchange.record, share
+            target, call.body, exchange.headers, exchange.client, exchange.record, share
         )
+        if not isinstance(prepared, web.Response):
+            prepared = await self._proxy.confined(call, prepared, allowed)
         if isinstance(prepared, web.Response):
             return prepared
 
-        request = prepared.prompt
-        if prepared.body is not body:
+        if prepared.body is not call.body:
             exchange.changed_body = prepared.body
         if not exchange.has_body:
-            request = request._replace(is_inference=True)
+            prepared.prompt = prepared.prompt._replace(is_inference=True)
         exchange.access = prepared.access
-        exchange.model = request.model[:LOGGED_CHARS_MAX]
-        exchange.is_stream = request.is_stream
-        exchange.record.is_inference = request.is_inference
+        exchange.model = prepared.prompt.model[:LOGGED_CHARS_MAX]
+        exchange.is_stream = prepared.prompt.is_stream
+        exchange.record.is_inference = prepared.prompt.is_inference
 
-        excluded = [engine for engine in self._proxy.engines.all() if not _is_ready(engine, exchange.subset)]
-        selected = self._proxy.select(request, excluded, disaggregates=True)
-        if selected is None:
-            selected = self._proxy.no_engine(request.model)
+        selected = await self._choose(exchange, prepared, running)
         if isinstance(selected, web.Response) and not prepared.access.is_accepted:
             hide_details(selected)
         return selected
+
+    async def _choose(self, exchange: Exchange, prepared: Prepared, running: ExitStack) -> Decision | web.Response:
+        proxy = self._proxy
+        request = prepared.prompt
+        outside = [engine for engine in proxy.engines.all() if engine.address and not _is_in(engine, exchange.subset)]
+        tries = Tries(may_repeat=False, closed=outside)
+        await proxy.failover.provide(prepared, tries)
+
+        while True:
+            excluded = tries.excluded.union(
+                engine for engine in proxy.engines.all() if not _is_ready(engine, exchange.subset)
+            )
+            spared = await proxy.failover.spared(prepared, excluded)
+            if isinstance(spared, web.Response):
+                return spared
+
+            disaggregates = proxy.crashes.suspect(request.digest) is None
+            selected = proxy.select(request, excluded | spared, disaggregates=disaggregates)
+            if not isinstance(selected, Decision):
+                return proxy.no_engine(request.model) if selected is None else selected
+
+            with ExitStack() as trying:
+                trial = trying.enter_context(Trial(proxy.crashes, request.digest, selected.engine))
+                if not await trial.finds_engine_dead():
+                    running.push(trying.pop_all())
+                    exchange.send(selected, trial, running)
+                    return selected
+            tries.gone.add(selected.engine)
 
     def _note_body(self, exchange: Exchange, decision: Decision, data: bytes) -> None:
         """Read the response, if the gateway sends it: its output and errors, and a stored response's id."""
@@ -216,9 +249,8 @@ class EndpointPicker:
             set_headers(answer.header_mutation, {"x-kvmesh-prefill-node": decision.prefill.engine.node})
 
 
-def _route(exchange: Exchange, decision: Decision, answers: list[Any], running: ExitStack) -> None:
-    """Count the request as running, and add its engine's address and its tag to the delayed `answers`."""
-    exchange.send(decision, running)
+def _route(exchange: Exchange, decision: Decision, answers: list[Any]) -> None:
+    """Add the engine's address and the request's tag to the delayed `answers`."""
     add_addresses(decision, answers[0], has_rank=RANK in exchange.headers)
     add_tag(exchange, decision, answers)
     exchange.body.clear()
@@ -226,7 +258,11 @@ def _route(exchange: Exchange, decision: Decision, answers: list[Any], running: 
 
 
 def _is_ready(engine: Engine, subset: Collection[str] | None = None) -> bool:
-    return engine.is_up and bool(engine.address) and (subset is None or engine.address in subset)
+    return engine.is_up and _is_in(engine, subset)
+
+
+def _is_in(engine: Engine, subset: Collection[str] | None) -> bool:
+    return bool(engine.address) and (subset is None or engine.address in subset)
 
 
 async def serve(stack: AsyncExitStack, settings: RouterSettings, picker: EndpointPicker) -> str:

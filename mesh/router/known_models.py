@@ -12,6 +12,7 @@ from kvmesh.routing.node_load import NodeLoad
 from kvmesh.transport.bounded import BoundedDict
 
 FORMER_NAMES_MAX: Final = 1024
+ADAPTERS_MAX: Final = 16_384
 
 
 class KnownModels:
@@ -23,6 +24,19 @@ class KnownModels:
         self._lost = BoundedDict[str, float](FORMER_NAMES_MAX)
         """The models of engines that have left the pool, each with the time until which it counts as unavailable."""
         self._unloaded = BoundedDict[str, None](FORMER_NAMES_MAX)
+        self._bases = BoundedDict[str, Collection[str]](ADAPTERS_MAX)
+
+    def note_list(self, engine: Engine) -> None:
+        """Remember the base model of each LoRA adapter that an engine lists."""
+        for name in engine.models:
+            if name in engine.base_models:
+                self._bases.pop(name, None)
+            else:
+                self._bases.put(name, engine.base_models)
+
+    def bases_of(self, name: str) -> Collection[str]:
+        """The names of an adapter's base model. Empty unless an engine has listed `name` as an adapter."""
+        return self._bases.get(name, ())
 
     def lose(self, names: Iterable[str], now: float) -> None:
         """Remember the models of an engine that leaves the pool."""

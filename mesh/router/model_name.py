@@ -11,8 +11,8 @@ from typing import Final
 from urllib.parse import parse_qs, unquote
 
 from kvmesh.prompts.json_shape import BLOCK_BYTES
+from kvmesh.router.paths import MODEL_PREFIX
 
-_MODELS: Final = "/v1/models/"
 _DISPOSITION: Final = b"\ncontent-disposition:"
 _HEADER_END: Final = re.compile(rb"\r?\n(?![ \t])")
 _FIELDS_MAX: Final = 256
@@ -24,8 +24,8 @@ _PARAMETERS_MAX: Final = 16
 async def model_outside_json(target: str, body: bytes) -> str:
     """The model in a request to `target`, which is a path with its query. Empty if there is none."""
     path, _, query = target.partition("?")
-    if path.startswith(_MODELS):
-        return unquote(path.removeprefix(_MODELS))
+    if path.startswith(MODEL_PREFIX):
+        return unquote(path.removeprefix(MODEL_PREFIX))
 
     names = parse_qs(query).get("model")
     if names:

@@ -272,6 +272,11 @@ class EnginePool:
             self._eligible[key] = engines
         return engines
 
+    def has_ready(self, model: str, excluded: Collection[Engine]) -> bool:
+        """Whether a request for `model` has an engine in the state "up"."""
+        listing = (engine for engine in self._known.values() if not model or model in engine.models)
+        return _has_up(listing, excluded) or _has_up(self.serving(model), excluded)
+
     def why_unavailable(self, model: str) -> str:
         """Text for a client's error message: the state of one unavailable engine of `model`, and its cause. It names
         the engine's node, not its address. Empty if all are up."""
@@ -328,11 +333,15 @@ class EnginePool:
         """Check all engines soon, because one may have died."""
         self._must_check.set()
 
+    async def check(self, servers: Sequence[Engine]) -> None:
+        """Health-check these servers now."""
+        await _paced(self._check, servers)
+
     async def watch(self) -> None:
         """Health-check all engines periodically. Never returns."""
         while True:
             self._must_check.clear()
-            await _paced(self._check, self.servers())
+            await self.check(self.servers())
             await asyncio.sleep(CHECK_INTERVAL_MIN_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_INTERVAL_S):
@@ -360,9 +369,9 @@ class EnginePool:
         for rank in self.ranks_of(engine):
             rank.state.slept(time.monotonic(), is_asleep=self._sleep.is_asleep(engine.url))
 
-    async def read_models(self, key: Mapping[str, str], model: str) -> None:
+    async def read_models(self, key: Mapping[str, str], model: str, excluded: Collection[Engine] = ()) -> None:
         """Fetch the model lists of engines that require an API key in the background, using a client's `key` headers.
-        Blocks only while no engine is known to serve `model`."""
+        Blocks only while a list may show the only live engine of `model` outside `excluded`."""
         has_started = False
         while key and any(map(_must_read, self._known.values())):
             if self._reading is None and has_started:
@@ -371,9 +380,18 @@ class EnginePool:
                 self._reading = asyncio.create_task(self._read_models(key))
                 has_started = True
 
-            if not model or any(model in engine.models for engine in self._known.values()):
+            if not model or not self._may_be_unlisted(model, excluded):
                 return
             await self._models_read.wait()
+
+    def _may_be_unlisted(self, model: str, excluded: Collection[Engine]) -> bool:
+        """Whether an unread list may have `model`. If its engines are gone, only a new one can have replaced them."""
+        engines = self._known.values()
+        if _has_up((engine for engine in engines if model in engine.models), excluded):
+            return False
+
+        is_known = self.models.is_known(model)
+        return any(_must_read(engine) and (engine.is_new or not is_known) for engine in engines)
 
     async def close(self) -> None:
         """Cancel the background fetch of the engines' model lists, if one is running."""
@@ -484,6 +502,7 @@ class EnginePool:
         engine.models = models
         engine.base_models = {card.id for card in cards if card.parent is None}
         engine.is_new = False
+        self.models.note_list(engine)
         engine.state.listed(models, time.monotonic())
 
         context_tokens = max((count_in(card.max_model_len) for card in cards), default=0)
@@ -526,6 +545,10 @@ def _preferred(engines: list[Engine], model: str, now: float) -> list[Engine]:
     engines = [engine for engine in engines if engine.state.name != "asleep"] or engines
     engines = [engine for engine in engines if engine.state.admits(engine.known_name(model), now)] or engines
     return [engine for engine in engines if engine.role != "prefill"] or engines
+
+
+def _has_up(engines: Iterable[Engine], excluded: Collection[Engine]) -> bool:
+    return any(engine.state.name == "up" and engine not in excluded for engine in engines)
 
 
 async def _paced(check: Callable[[Engine], Coroutine[Any, Any, None]], engines: Sequence[Engine]) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import random
+from array import array
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
@@ -24,9 +25,11 @@ from kvmesh.prompts.hashes import TEXT_BYTES_MAX, PromptHashes, hashes_of
 from kvmesh.prompts.tokenizer_client import NO_TOKENS, TokenizerClient
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan
 from kvmesh.router.connections import UNREACHABLE, is_cut_off, is_own_fault
+from kvmesh.router.crashes import Crashes, Trial, digest_of
 from kvmesh.router.engine import Engine
 from kvmesh.router.learner import KeyLearner
 from kvmesh.router.model_name import is_form, model_outside_json
+from kvmesh.router.paths import INFERENCE
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.refusal import error_text
 from kvmesh.router.request_body import NOT_STANDARD, RequestBody
@@ -38,12 +41,6 @@ from kvmesh.routing.node_load import NO_LOAD
 from kvmesh.routing.prompt import InferenceRequest, description_of, space_for
 from kvmesh.transport.throttle import ThrottledLog
 
-INFERENCE: Final = frozenset(
-    (*PATHS, "/v1/embeddings", "/v1/audio/transcriptions", "/v1/audio/translations", "/v1/rerank", "/v1/score",
-     "/v1/classify", "/v2/embed", "/v2/rerank", "/rerank", "/score", "/classify", "/pooling", "/generate",
-     "/inference/v1/generate")
-)  # fmt: skip
-"""The paths whose requests wait in an engine's queue."""
 ANSWER_TIMEOUT_S: Final = 1.0
 """The timeout for tokenizing a short prompt. A slower engine is busy, and the client's request is waiting."""
 ASSUMED_TOKENS_MAX: Final = 8192
@@ -68,12 +65,14 @@ class PromptReader:
         engines: EnginePool,
         histories: PromptHistories,
         learner: KeyLearner,
+        crashes: Crashes,
         tag_key: Callable[[], bytes] = lambda: b"",
     ) -> None:
         self.sources = Counter(dict.fromkeys(SOURCES, 0))
         self._engines = engines
         self._histories = histories
         self._learner = learner
+        self._crashes = crashes
         self._tag_key = tag_key
         self._client = TokenizerClient(engines.session, ANSWER_TIMEOUT_S)
         self._tokenizing_bytes: Counter[str] = Counter()
@@ -101,6 +100,7 @@ class PromptReader:
             is_inference=path in INFERENCE and bool(body.sent),
             fallback="unreadable" if path in PATHS else "no_text",
             response_id=id_in_path(path),
+            digest=digest_of(path, body.text),
         )
         decoded = await decode(body, has_prompt=path in PATHS)
         model = await model_outside_json(target, body.text) if decoded is None else decoded.head.model_name
@@ -222,10 +222,10 @@ class PromptReader:
         if head.has_private_keys or (plan.has_media and history is not None and history.is_known):
             tokens = "no_namespace"  # the chunk keys cannot be derived from the token ids alone
         else:
-            tokens = plan.given_tokens() or await self._tokenize(plan, request.model, key_headers)
+            tokens = plan.given_tokens() or await self._tokenize(plan, request, key_headers)
 
         if isinstance(tokens, PromptTokens):
-            return request._replace(tokens=tokens.token_ids, more_tokens=tokens.more_tokens)
+            return _with_tokens(request, tokens)
         if history is not None and history.is_known:
             return request._replace(is_estimated=True)
         return request._replace(fallback=tokens)
@@ -269,18 +269,24 @@ class PromptReader:
         load = self._engines.load_of(engine)
         return engine.reports_keys or (load is not None and bool(description_of(model, load.serves)))
 
-    async def _tokenize(self, plan: TokenPlan, model: str, key_headers: Mapping[str, str]) -> PromptTokens | str:
+    async def _tokenize(
+        self, plan: TokenPlan, request: InferenceRequest, key_headers: Mapping[str, str]
+    ) -> PromptTokens | str:
         """The tokens, or why they are unknown: one of `kvmesh.router.statistics.FALLBACKS`."""
         if plan.is_empty:
             return "no_text"
+        if self._crashes.suspect(request.digest) is not None:
+            return "tokenizer_error"
 
         self.sources["tokenizer"] += 1
-        while engines := self._engines.eligible(model, may_probe=False):
+        while engines := self._engines.eligible(request.model, may_probe=False):
             engine = self._least_busy(engines)
             self._tokenizing_bytes[engine.url] += plan.size_bytes
             try:
                 tokens = await self._client.tokens(engine.url, plan, key_headers)
             except NO_TOKENS as error:
+                if isinstance(error, aiohttp.ClientConnectionError) and not isinstance(error, UNREACHABLE):
+                    Trial(self._crashes, request.digest, engine).failed(engine)
                 if not (isinstance(error, UNREACHABLE) and engine.is_up) or is_own_fault(error):
                     return self._fallback_after(error, engine)
                 engine.unreachable(error_text(error), is_cut_off=is_cut_off(error))  # retry on another engine
@@ -314,3 +320,13 @@ class PromptReader:
     def _fall_back(self, fallback: str, engine: Engine, what: str) -> str:
         self._warnings.warn(f"{engine.url} {what}: such requests are routed by load only")
         return fallback
+
+
+def _with_tokens(request: InferenceRequest, tokens: PromptTokens) -> InferenceRequest:
+    """A list of token ids takes ten times the memory of an array."""
+    token_ids = array("I")
+    try:
+        token_ids.fromlist(tokens.token_ids)
+    except (OverflowError, TypeError):  # the engine refuses them
+        return request._replace(tokens=(), more_tokens=len(tokens.token_ids))
+    return request._replace(tokens=token_ids, more_tokens=tokens.more_tokens)

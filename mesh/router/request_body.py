@@ -24,8 +24,8 @@ from kvmesh.prompts.json_shape import (
     TOO_MANY_FIELDS,
     Fields,
     JsonShape,
-    is_surely_small,
     may_be_object,
+    rough_shape_of,
     shape_of,
 )
 from kvmesh.router.bodies import Body
@@ -59,6 +59,8 @@ class RequestBody:
     """The ``Content-Encoding`` by which `sent` is really compressed."""
     shape: JsonShape | None = None
     """Set only if `text` exceeds a limit, so that it must not be decoded."""
+    decoded_bytes: int = 0
+    """See `JsonShape.decoded_bytes`."""
 
     @property
     def is_plain(self) -> bool:
@@ -130,13 +132,17 @@ async def open_body(sent: bytes, headers: Mapping[str, str], share: Body) -> Req
     text = await _in_utf_8(text, share)
     if isinstance(text, web.Response):
         return text
-    if not may_be_object(text) or await is_surely_small(text):
+    if not may_be_object(text):
         return RequestBody(sent, text, compression)
 
-    shape = await shape_of(text)
+    shape = await rough_shape_of(text)
+    if shape.excess:
+        shape = await shape_of(text)
     if shape.excess == TOO_MANY_FIELDS:
         return refusal(413, f"the request has {TOO_MANY_FIELDS}", is_public=True)
-    return RequestBody(sent, text, compression, shape if shape.excess else None)
+    if shape.excess:
+        return RequestBody(sent, text, compression, shape)
+    return RequestBody(sent, text, compression, decoded_bytes=shape.decoded_bytes)
 
 
 def joined(fields: Fields) -> bytes:

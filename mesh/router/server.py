@@ -4,9 +4,9 @@ It changes only hop-by-hop headers, the order of documents where a request allow
 a handover (`disaggregation`) and its cached tokens (`usage`), and adds a tag that the connector removes (`tagging`). A
 response has two more headers: the node that it came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``), unless the
 engines refuse its client (`admission`). If an engine fails before its first output, another one gets the request,
-unless it may have had side effects. If the engine fails later, the client's connection breaks too. If a client
-disconnects, its request is cancelled, as without a proxy. Requests that change an engine are handled by `control`. Runs
-on the event loop.
+unless it may have had side effects (`failover`). If the engine fails later, the client's connection breaks too. If a
+client disconnects, its request is cancelled, as without a proxy. Requests that change an engine are handled by
+`control`. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -30,40 +30,35 @@ from kvmesh.router.admission import NO_ACCESS, Admission
 from kvmesh.router.api_keys import Client, key_in
 from kvmesh.router.bodies import Body, BodyMemory
 from kvmesh.router.breaks import Analysis
-from kvmesh.router.control import Call, Control, is_control
+from kvmesh.router.connections import UNREACHABLE, is_own_fault
+from kvmesh.router.control import SAFE_METHODS, Call, Control, is_control
+from kvmesh.router.crashes import Crashes, Trial
 from kvmesh.router.decision import Decision, EngineSelector
 from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure
 from kvmesh.router.engine import Attempt, Engine
+from kvmesh.router.failover import Failover
 from kvmesh.router.forwarding import BegunResponse, pass_on, routing_headers, send, until_decided
 from kvmesh.router.headers import VIA, to_engine
 from kvmesh.router.intake import Intake, Prepared
 from kvmesh.router.learner import AskAgent, KeyLearner, ask_nobody
+from kvmesh.router.paths import REPEATABLE
 from kvmesh.router.pool import MODELS_TIMEOUT_S, EnginePool
-from kvmesh.router.prompt_reader import INFERENCE, PromptReader
+from kvmesh.router.prompt_reader import PromptReader
 from kvmesh.router.refusal import RETRY_AFTER_S, hide_details, in_api_form, refusal
 from kvmesh.router.request_size import count_in
 from kvmesh.router.statistics import Record, Statistics
 from kvmesh.router.tries import Tries
 from kvmesh.router.usage import UsageCorrector
 from kvmesh.router.websocket import is_websocket, pass_websocket
-from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
+from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.prompt_router import PromptRouter
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.throttle import ThrottledLog
 
 NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
 NO_LIVE_ENGINE: Final = "no engine that is eligible for this request is up"
-REPEATABLE: Final = INFERENCE | {
-    "/v1/messages/count_tokens",
-    "/tokenize",
-    "/detokenize",
-    "/v1/tokenize",
-    "/v1/detokenize",
-}
-"""The POST requests without side effects, which are safe to retry."""
 CORS: Final = "access-control-"
 """The name prefix of CORS headers, which tell a browser which web pages may read a response."""
-SAFE_METHODS: Final = (hdrs.METH_GET, hdrs.METH_HEAD, hdrs.METH_OPTIONS)
 
 log = logging.getLogger(__name__)
 
@@ -96,19 +91,19 @@ class Proxy:
         self.admission = Admission(engines)
         self.control = Control(engines, self.admission, new_connections, reaches_all=settings.control_all)
         self.bodies = BodyMemory(settings.body_memory_bytes)
+        self.crashes = Crashes(new_connections)
+        self.failover = Failover(engines, self.selector, self.admission, self.crashes)
 
         self._new_connections = new_connections
         self.learner = KeyLearner(engines, self.selector.histories, self.statistics.self_check, ask_agent, routes.runs)
-        self._prompts = PromptReader(engines, self.selector.histories, self.learner, tag_key)
-        self.intake = Intake(engines, self.admission, self._prompts, self.statistics, sorts_tools=settings.sort_tools)
+        self._prompts = PromptReader(engines, self.selector.histories, self.learner, self.crashes, tag_key)
+        self.intake = Intake(engines, self.admission, self._prompts, self.statistics, settings)
         self._signal_failure = signal_failure
         self._warnings = ThrottledLog(log)
 
     def has_begun(self, record: Record, decision: Decision) -> None:
         """Record that an engine's response has begun; `record` has its status. The request is analysed after the client
         has received the first bytes."""
-        if record.analysis is not None and decision.tag is not None:
-            record.analysis.tag = decision.tag.prompt
         record.expected_s = decision.expected_s
         record.work = decision.work
         record.on_accepted = partial(self._accepted, decision, record.analysis)
@@ -116,6 +111,8 @@ class Proxy:
 
     async def close(self) -> None:
         """Cancel the queries to agents and engines."""
+        await self.failover.close()
+        await self.crashes.close()
         await self.engines.close()
         await self.learner.close()
 
@@ -175,14 +172,16 @@ class Proxy:
 
     async def _try_engines(self, request: web.Request, record: Record, prepared: Prepared) -> web.StreamResponse:
         """Forward the request, retrying on other engines until one serves it or no further retry is allowed."""
-        tries = Tries(request.method in SAFE_METHODS or request.path in REPEATABLE, prepared.access.closed)
-        while (decision := await self._next(prepared, tries)) is not None:
+        is_harmless = request.method in SAFE_METHODS or request.path in REPEATABLE
+        tries = Tries(is_harmless and prepared.server is None, prepared.access.closed)
+        while (decision := await self.failover.next(prepared, tries)) is not None:
             if isinstance(decision, web.Response):
                 return decision
 
             if record.engine is not None:
                 self.statistics.retries += 1
             record.engine = decision.engine
+            prepared.shrink()
             response = await self._try_engine(request, record, prepared, decision, tries)
             if response is not None:
                 return response
@@ -202,11 +201,27 @@ class Proxy:
         if not isinstance(body, bytes):
             return self.intake.for_client(body, client)
 
-        target = request.rel_url.raw_path_qs
-        if is_control(request.method, target) and (engines := self.engines.servers()):
-            return await self.control.call(Call(request.method, target, request.headers, body), engines)
+        call = Call(request.method, request.rel_url.raw_path_qs, request.headers, body)
+        if is_control(call.method, call.target) and (engines := self.engines.servers()):
+            return await self.control.call(call, engines)
 
-        return await self.intake.prepare(target, body, request.headers, client, record, share)
+        prepared = await self.intake.prepare(call.target, body, request.headers, client, record, share)
+        if isinstance(prepared, web.Response):
+            return prepared
+        return await self.confined(call, prepared, self.engines.servers)
+
+    async def confined(
+        self, call: Call, prepared: Prepared, servers: Callable[[], list[Engine]]
+    ) -> Prepared | web.Response:
+        """Set the one server of a request that must not be balanced among `servers`, or else refuse it."""
+        if prepared.prompt.is_inference:
+            return prepared
+
+        server = await self.control.only_server(call, prepared.prompt.model, servers())
+        if isinstance(server, Engine):
+            prepared.server = server
+            prepared.prompt = prepared.prompt._replace(model="")
+        return server if isinstance(server, web.Response) else prepared
 
     async def _try_engine(
         self, request: web.Request, record: Record, prepared: Prepared, decision: Decision, tries: Tries
@@ -218,9 +233,15 @@ class Proxy:
         model = prepared.prompt.model
         is_stream = prepared.prompt.is_stream
         is_inference = prepared.prompt.is_inference
+        may_move = partial(self.failover.may_move, model, tries, engine, self.selector.holder_of(prepared.prompt))
 
         attempt = decision.attempt(model, is_stream=is_stream, is_inference=is_inference)
-        with attempt, ExitStack() as scope:
+        with attempt, Trial(self.crashes, prepared.prompt.digest, engine) as trial, ExitStack() as scope:
+            if await trial.finds_engine_dead():
+                attempt.broken = "it fails its health check"
+                tries.fail(attempt, counts=False)
+                return None
+
             try:
                 refused = await self.admission.refusal_at(engine, prepared.client)
                 if refused is not None:
@@ -228,20 +249,18 @@ class Proxy:
                 if is_websocket(request):
                     return await pass_websocket(request, self._new_connections, engine.url)
 
-                session = self.engines.session if tries.is_first else self._new_connections
-                may_move = partial(self._may_move, model, tries, engine, self.selector.holder_of(prepared.prompt))
+                session = self.engines.session if tries.may_reuse_connection else self._new_connections
                 async with attempt.watched(may_move):
-                    begun = await self._begin(scope, session, decision, request, prepared.body, model)
+                    begun = await self._begin(scope, session, decision, request, prepared.body, model, trial)
                     scope.callback(begun.answer.close)
                     begun = await until_decided(begun, attempt, holds=is_inference)
             except (aiohttp.ClientError, TimeoutError) as error:
+                if not (isinstance(error, UNREACHABLE) or is_own_fault(error)):
+                    trial.failed(engine)
                 return tries.broke(attempt, error)
 
-            if begun.answer.status == 400 and self._has_longer_context(prepared.prompt, tries, engine):
-                prepared.prompt = prepared.prompt._replace(refused_context_tokens=engine.context_tokens)
-                tries.too_short = self._no_longer_than(engine)
-                return None
-            if self._should_ask_another(prepared.prompt, tries, attempt, begun.answer.status):
+            scope.callback(_note_fault, trial, attempt)
+            if await self.failover.is_retried(prepared, tries, attempt, begun.answer.status):
                 return None
 
             tries.settle(attempt)
@@ -249,7 +268,10 @@ class Proxy:
             self._has_begun(request, record, begun, is_stream=is_stream)
             own_headers = self._own_headers(request, prepared, begun)
             prepared.release()
-            return await pass_on(request, begun, attempt, own_headers, may_move)
+            response = await pass_on(request, begun, attempt, own_headers, may_move)
+            if attempt.has_output and not attempt.fault:
+                trial.succeeded()
+            return response
 
     def _own_headers(self, request: web.Request, prepared: Prepared, begun: BegunResponse) -> dict[str, str]:
         """Learn from an engine's status whether it has accepted the client. Only then the client gets our headers."""
@@ -259,77 +281,6 @@ class Proxy:
 
         self.intake.orders.remember(prepared.unconfirmed_prefixes)
         return routing_headers(request, decision, prepared.order)
-
-    async def _next(self, prepared: Prepared, tries: Tries) -> Decision | web.Response | None:
-        """Where the request goes next. It waits out a short outage of the engines that it needs."""
-        while True:
-            decision = self._choose(prepared.prompt, tries, disaggregates=prepared.is_plain)
-            if decision is not None or not await tries.wait_to_reconnect():
-                return decision
-
-    def _choose(self, prompt: InferenceRequest, tries: Tries, *, disaggregates: bool) -> Decision | web.Response | None:
-        if tries.is_over or self.selector.holder_of(prompt) in tries.awaited:
-            return None
-        if tries.has_timed_out:
-            tries.gone.update(engine for engine in self.engines.all() if not engine.is_up)
-
-        select = partial(self.select, prompt, disaggregates=disaggregates, is_retry=bool(tries.failed))
-        decision = select(tries.excluded)
-        if decision is None:  # retry a failed engine on a new connection: it may just have closed the pooled one
-            return self.select(prompt, tries.gone | tries.too_short)
-
-        is_asleep = isinstance(decision, Decision) and decision.engine.state.name == "asleep"
-        if is_asleep and self.selector.holder_of(prompt) is None and self._expects_engine(prompt.model, tries):
-            sleeping = {engine for engine in self.engines.all() if engine.state.name == "asleep"}
-            return select(tries.excluded | sleeping)  # an outage is over in seconds, and sleep may last for hours
-        return decision
-
-    def _expects_engine(self, model: str, tries: Tries) -> bool:
-        """Whether a short outage keeps the request from an engine that it may still try."""
-        responding = {engine for engine in self.engines.all() if engine.is_up}
-        down = self.engines.eligible(model, tries.excluded | responding, may_probe=False)
-        return bool(tries.awaited) or any(engine.may_respond for engine in down)
-
-    def _may_move(self, model: str, tries: Tries, engine: Engine, holder: Engine | None) -> bool:
-        """Whether a request that has no output yet could go to another engine. `holder`: the engine with its stored
-        response."""
-        if not tries.is_first or holder is not None:
-            return False
-        others = self.engines.eligible(model, {*tries.excluded, engine}, may_probe=False)
-        return any(other.state.name == "up" and model not in other.state.failing_adapters for other in others)
-
-    def _has_longer_context(self, prompt: InferenceRequest, tries: Tries, engine: Engine) -> bool:
-        """Whether a request that `engine` has refused gets one more try, at an engine with a larger context."""
-        if not (self.engines.has_mixed_contexts and prompt.is_inference):
-            return False
-        if engine.context_tokens <= prompt.refused_context_tokens or self.selector.holder_of(prompt) is not None:
-            return False
-
-        excluded = self._no_longer_than(engine) | (tries.gone - tries.awaited)
-        return any(other.may_respond for other in self.engines.eligible(prompt.model, excluded, may_probe=False))
-
-    def _no_longer_than(self, engine: Engine) -> set[Engine]:
-        return {other for other in self.engines.all() if other.context_tokens <= engine.context_tokens}
-
-    def _should_ask_another(self, prompt: InferenceRequest, tries: Tries, attempt: Attempt, status: int) -> bool:
-        """Whether to retry on another engine after a response with `status`.
-
-        If the request refers to a stored response whose engine is unknown, each 404 moves on to the next engine. If
-        that engine is known, the request is not retried elsewhere, because no other engine has the stored response.
-        """
-        holder = self.selector.holder_of(prompt)
-        is_search = status == 404 and bool(prompt.response_id) and holder is None
-        has_failed = bool(attempt.fault) and not attempt.has_output and status != 504 and holder is None
-        if not (is_search or (tries.is_first and has_failed)):
-            return False
-
-        others = self.engines.eligible(prompt.model, {*tries.excluded, attempt.engine})
-        has_other = any(other.is_up and other.state.name != "asleep" for other in others)
-        if not (has_other or (is_search and self._expects_engine(prompt.model, tries))):
-            return False
-
-        tries.fail(attempt, counts=not is_search)
-        return True
 
     def _has_begun(self, request: web.Request, record: Record, begun: BegunResponse, *, is_stream: bool) -> None:
         """Record that the client gets this engine's response."""
@@ -371,6 +322,7 @@ class Proxy:
         request: web.Request,
         body: bytes,
         model: str,
+        trial: Trial,
     ) -> BegunResponse:
         """Send the request to its engine, or to a prefill and a decode engine if it is disaggregated. If the prefill
         fails, the returned response carries an updated `Decision`."""
@@ -378,7 +330,7 @@ class Proxy:
         if decision.prefill is None:
             return BegunResponse(*await to_decoder(body), decision)
 
-        both = DisaggregatedRequest(scope, decision.prefill, model, self._signal_failure, self._warnings)
+        both = DisaggregatedRequest(scope, decision.prefill, model, trial, self._signal_failure, self._warnings)
         to_prefiller = partial(send, session, decision.prefill.engine, decision, request)
         answer, data = await both.begin(request.path, body, to_prefiller, to_decoder)
         if both.has_failed:
@@ -422,6 +374,11 @@ class Proxy:
         if not cards:
             return None
         return web.json_response({"object": "list", "data": list(cards.values())}, headers=cors)
+
+
+def _note_fault(trial: Trial, attempt: Attempt) -> None:
+    if attempt.fault:
+        trial.failed(attempt.engine)
 
 
 def _client_of(request: web.Request) -> Client:

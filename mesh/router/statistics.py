@@ -65,12 +65,16 @@ class Record:
         Idempotent."""
         on_accepted = self.on_accepted
         self.on_accepted = None
+        analysis = self.analysis
         if self.engine is None or self.status != 200:
             self.analysis = None
         elif on_accepted is not None:
-            if self.analysis is not None:
-                self.analysis.run(self.model if self.model in self.engine.models else OTHER_MODELS)
+            if analysis is not None:
+                analysis.run(self.model if self.model in self.engine.models else OTHER_MODELS)
             on_accepted()
+
+        if analysis is not None:
+            analysis.drop_request()
 
 
 class Statistics:

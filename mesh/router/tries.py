@@ -17,12 +17,13 @@ import aiohttp
 from aiohttp import web
 
 from kvmesh.router.connections import HOST_GONE_S, UNREACHABLE, is_cut_off, is_own_fault
-from kvmesh.router.engine import Attempt, Engine
+from kvmesh.router.engine import Attempt, Engine, GivenUpError
 from kvmesh.router.refusal import error_text, refusal
 from kvmesh.transport.tracebacks import drop_tracebacks
 
-TRIES_MAX: Final = 2
-"""A request is given up after failing at this many engines, since it may be what crashes them."""
+TRIES_MAX: Final = 8
+"""A request is given up after failing at this many engines, each on another host if possible. If they die, `crashes`
+ends it sooner."""
 RECONNECT_PAUSE_S: Final = 0.5
 """The pause before a request tries unreachable engines again. Without a route, a connection fails at once."""
 
@@ -32,7 +33,8 @@ log = logging.getLogger(__name__)
 class Tries:
     """The engines at which one request has failed.
 
-    `may_repeat`: the request has no side effects. `closed`: the engines that want another API key.
+    `may_repeat`: the request has no side effects. `closed`: the engines that it must not reach, such as those that
+    want another API key.
     """
 
     def __init__(self, may_repeat: bool, closed: Collection[Engine] = ()) -> None:
@@ -48,6 +50,8 @@ class Tries:
         self._reconnect_until = inf
         self.has_timed_out = False
         """The request has failed to connect for `HOST_GONE_S`, and tries only engines that are up."""
+        self.has_searched = False
+        """The router has looked for a starting engine since the request last reached one."""
 
     @property
     def excluded(self) -> set[Engine]:
@@ -62,9 +66,19 @@ class Tries:
         return {engine for engine in self._cut_off if engine.may_respond}
 
     @property
-    def is_first(self) -> bool:
-        """Whether the request can still be retried after the next failure."""
+    def may_reuse_connection(self) -> bool:
+        """An engine may close an idle connection just as the request is sent, which must not end the request."""
         return self._may_repeat and not self._counted
+
+    @property
+    def may_resend(self) -> bool:
+        """Whether the request may return to an engine at which it has failed, perhaps on such a connection."""
+        return len(self._counted) <= 1
+
+    @property
+    def may_retry(self) -> bool:
+        """Whether the request can still be retried after the next failure."""
+        return self._may_repeat and len(self._counted) < TRIES_MAX - 1
 
     @property
     def is_over(self) -> bool:
@@ -78,6 +92,7 @@ class Tries:
         if counts:
             self._counted.append(attempt)
             self._reconnect_until = inf  # it has connected, so a later outage is a new one
+            self.has_searched = False
             log.warning("request to %s on %s failed: %s", engine.name, engine.node, attempt.fault)
         else:
             self.gone.add(engine)
@@ -95,7 +110,7 @@ class Tries:
             attempt.engine.unreachable(attempt.broken, is_cut_off=is_cut_off(error))
         self.fail(attempt, counts=not isinstance(error, UNREACHABLE))
 
-        if is_cut_off(error):
+        if is_cut_off(error) or (isinstance(error, GivenUpError) and attempt.engine.state.is_cut_off):
             now = time.monotonic()
             self._cut_off.add(attempt.engine)
             self._reconnect_until = min(self._reconnect_until, now + HOST_GONE_S)

@@ -77,6 +77,8 @@ class InferenceRequest(NamedTuple):
     """The JSON of the request's retention hint, if SGLang drops that in its API."""
     has_salt_in_messages: bool = False
     """The request has a salt in ``/v1/messages``, where SGLang drops it before 1.0."""
+    digest: bytes = b""
+    """Equal for a request and its client's repeats of it."""
 
     @property
     def is_blind(self) -> bool:

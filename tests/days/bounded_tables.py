@@ -59,6 +59,8 @@ BOUNDS = (
           "a cache by model", BEGINS_ANEW),
     Bound("KnownModels._unloaded", "kvmesh.router.known_models.FORMER_NAMES_MAX", 2,
           "an unloaded adapter must not be taken for an alias of its base model", OLDEST_GOES),
+    Bound("KnownModels._bases", "kvmesh.router.known_models.ADAPTERS_MAX", 2,
+          "an adapter that no engine lists any more may still be loaded on demand", OLDEST_GOES),
     Bound("SelfCheck._recent", "kvmesh.router.self_check.RECENT_REQUESTS", 16,
           "it judges the latest requests, however old", OLDEST_GOES),
     # Connectors and their connections.

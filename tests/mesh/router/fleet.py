@@ -7,6 +7,11 @@ requests (``_reject_add_in_shutdown``).
 An SGLang stub answers ``/ready`` as 0.5.23 and 1.0.1 do under a readiness probe: with an empty 503 while it is paused,
 and once ``/health`` has failed for 20 s (``health_generate`` in ``srt/entrypoints/http_server.py``, and ``is_ready``).
 
+A stub that crashes has a dead engine core: it fails all requests, its ``/health`` gives 503
+(``serve/instrumentator/health.py``), and its server exits within 5 s (``watchdog_loop``). With a LoRA resolver, any
+request for an adapter loads it, also at ``/tokenize`` (``_check_model``). An API key guards ``/v1``
+(``serve/middleware/authenticate.py``).
+
 A simulated network outage delays the data of open connections, and a new connection retransmits its SYN after 1, 2, 4,
 … s (RFC 6298, 2.1 and 5.5).
 """
@@ -17,7 +22,7 @@ import functools
 import json
 import time
 from contextlib import AsyncExitStack, suppress
-from random import Random
+from random import Random, getrandbits
 from typing import NamedTuple
 from unittest import mock
 
@@ -41,6 +46,8 @@ from tests.support.ports import free_port
 from tests.support.virtual_time import run_in_virtual_time
 
 SGLANG_HEALTH_TIMEOUT_S = 20
+WATCHDOG_S = 5
+ADAPTER_LOAD_S = 0.3
 CHAT = "/v1/chat/completions"
 MESSAGES = "/v1/messages"
 RESPONSES = "/v1/responses"
@@ -85,12 +92,25 @@ async def listen(app, port):
 class Stub:
     """A stub engine with injectable failures. It also produces the load reports that its agent would send to routers.
 
-    `mode` is "works", "fails", "frozen", "paused" or "drains". `reports` selects the load report: "all" (complete),
-    "old" (only the queue, as from an old connector), or "" (none: the engine has no agent). `kind` is "vllm", "sglang",
-    or "sglang 0.4.0" for SGLang with the connector of kvmesh 0.4.0, which does not report being paused.
+    `mode` is "works", "fails", "dead", "frozen", "paused" or "drains". `reports` selects the load report: "all"
+    (complete), "old" (only the queue, as from an old connector), or "" (none: the engine has no agent). `kind` is
+    "vllm", "sglang", or "sglang 0.4.0" for SGLang with the connector of kvmesh 0.4.0, which does not report being
+    paused. Stubs with one `name` share a host. `resolvable`: the adapters that it loads on demand.
+
+    A request's field ``crashes`` kills the engine: "early", or "late", after the first output.
     """
 
-    def __init__(self, name, slots=64, reports="all", model="m", context_tokens=None, kind="vllm"):
+    def __init__(
+        self, name, slots=64, reports="all", model="m", context_tokens=None, kind="vllm", key="", resolvable=()
+    ):
+        self.key = key
+        self.resolvable = resolvable
+        self.adapters = set()
+        self.crashes = 0
+        self.is_starting = False
+        """Its connector reports, but its server does not listen yet."""
+        self._exiting = None
+
         self.kind = kind
         self.has_route = True
         self.reachable = asyncio.Event()
@@ -108,8 +128,8 @@ class Stub:
         self.url = f"http://127.0.0.1:{self.port}"
 
         self.asked = []
-        self.broken_for = set()
-        """The ``id`` of each request that has arrived while the engine was not working."""
+        self.streamed_to = set()
+        """The ``id`` of each request that has been sent output."""
         self.open = 0
         self._stepped_at = 0.0
         self.checked = []
@@ -124,16 +144,28 @@ class Stub:
         app.router.add_route("*", "/{path:.*}", self._handle)
         self.runner = self.runner or await listen(app, self.port)
         self.mode = "works"
+        self.is_starting = False
+
+    def crash(self):
+        async def exit_soon():
+            await asyncio.sleep(WATCHDOG_S)
+            self._exiting = None
+            await self.stop()
+
+        self.mode = "dead"
+        self.crashes += 1
+        self._exiting = asyncio.create_task(exit_soon())
 
     async def stop(self):
+        self.adapters.clear()
+        if self._exiting:
+            self._exiting.cancel()
         if runner := self.runner:
             self.runner = None
             await stop_sites(runner)
             await runner.cleanup()
 
-    def load(self):
-        table = EngineLoads()
-        now = time.monotonic()
+    def report_to(self, table, now):
         self._stepped_at = self._stepped_at if self.mode in ("frozen", "paused") else now
         report = EngineReport(
             0, self.open, self.slots, since_step_s=now - self._stepped_at, is_leaving=self.mode == "drains"
@@ -141,12 +173,10 @@ class Stub:
         if self.kind == "sglang":
             report = msgspec.structs.replace(report, is_paused=self.mode == "paused")
 
-        if self.runner:
+        if self.runner or self.is_starting:
             text = msgspec.json.encode(report) if self.reports == "all" else b""
-            table.tell(ProcessId(1, "id"), now, queue_tokens=0, open_requests=self.open, url=self.url, report=text)
-        load = msgspec.json.decode(table.load(now, {}).encode(), type=NodeLoad)
-        load.reported_at = now
-        return load
+            process = ProcessId(self.port, "id")
+            table.tell(process, now, queue_tokens=0, open_requests=self.open, url=self.url, report=text)
 
     def _is_ready(self):
         is_unhealthy = self.mode == "frozen" and time.monotonic() - self._stepped_at > SGLANG_HEALTH_TIMEOUT_S
@@ -158,33 +188,51 @@ class Stub:
         await self.reachable.wait()
         return response
 
+    async def _has_model(self, name):
+        if name in self.resolvable and name not in self.adapters:
+            await asyncio.sleep(ADAPTER_LOAD_S)
+            self.adapters.add(name)
+        return name in (self.model, *self.adapters)
+
+    async def _describe(self, request):
+        self.checked.append(request.path)
+        await self.lists_models.wait()
+        if request.path == "/health":
+            return web.Response(status=503 if self.mode == "dead" else 200)
+        if request.path == "/is_paused" and self.kind == "vllm":
+            return web.json_response({"is_paused": self.mode == "paused"})
+        if request.path == "/ready" and self.kind != "vllm":
+            return web.Response(status=200 if self._is_ready() else 503)
+        if request.path == "/tokenize" and self.resolvable and await self._has_model((await request.json())["model"]):
+            return web.json_response({"tokens": []})
+
+        cards = [{"id": self.model, "max_model_len": self.context_tokens}]
+        cards += [{"id": name, "parent": self.model} for name in self.adapters]
+        response = web.json_response({"data": cards}, status=200 if "models" in request.path else 404)
+        response.enable_compression()
+        return response
+
     async def _respond(self, request):
+        if self.key and request.path.startswith("/v1") and request.headers.get("Authorization") != f"Bearer {self.key}":
+            return web.json_response({"error": "Unauthorized"}, status=401)
         if request.path not in APIS:
-            self.checked.append(request.path)
-            await self.lists_models.wait()
-            if request.path == "/is_paused" and self.kind == "vllm":
-                return web.json_response({"is_paused": self.mode == "paused"})
-            if request.path == "/ready" and self.kind != "vllm":
-                return web.Response(status=200 if self._is_ready() else 503)
-            response = web.json_response(
-                {"data": [{"id": self.model, "max_model_len": self.context_tokens}]},
-                status=200 if "models" in request.path else 404,
-            )
-            response.enable_compression()
-            return response
+            return await self._describe(request)
 
         body = await request.json()
         first, output, error, abort = EVENTS[request.path]
         self.asked.append(time.monotonic())
-        if self.mode != "works":
-            self.broken_for.add(body.get("id"))
+        if self.kind == "vllm" and not await self._has_model(body["model"]):
+            return web.json_response({"error": {"message": "no such model", "code": 404}}, status=404)
+        if body.get("crashes") == "early" and self.mode == "works":
+            self.crash()
 
         if self.context_tokens and body.get("tokens", 0) + body.get("max_tokens", 0) > self.context_tokens:
             return web.json_response({"error": {"message": "maximum context length", "code": 400}}, status=400)
         if body.get("previous_response_id") not in {None, *self.stored_responses}:
             return web.json_response({"error": {"message": "not found", "code": 404}}, status=404)
 
-        end = error if self.mode == "fails" or body.get("poison") else abort if self.mode == "drains" else None
+        is_failing = self.mode in ("fails", "dead") or body.get("poison")
+        end = error if is_failing else abort if self.mode == "drains" else None
         if end and not body["stream"]:
             return web.Response(status=500)
 
@@ -210,7 +258,15 @@ class Stub:
                 for _ in range(body["seconds"]):
                     while self.mode in ("frozen", "paused"):  # noqa: ASYNC110
                         await asyncio.sleep(0.5)
+                    if self.mode == "dead":
+                        await send(error)
+                        return response if body["stream"] else web.Response(status=500)
+
                     await send(output)
+                    if body["stream"]:
+                        self.streamed_to.add(body.get("id"))
+                    if body.get("crashes") == "late":
+                        self.crash()
                     self.without_output -= not has_output
                     has_output = True
                     await asyncio.sleep(1)
@@ -218,6 +274,19 @@ class Stub:
             self.open -= 1
             self.without_output -= not has_output
         return response if body["stream"] else web.json_response(output)
+
+
+def loads_of(stubs):
+    """The agents' load reports, by host."""
+    now = time.monotonic()
+    tables = {}
+    for stub in stubs:
+        stub.report_to(tables.setdefault(stub.name, EngineLoads()), now)
+
+    loads = {name: msgspec.json.decode(table.load(now, {}).encode(), type=NodeLoad) for name, table in tables.items()}
+    for load in loads.values():
+        load.reported_at = now
+    return loads
 
 
 BROKEN = -1
@@ -270,6 +339,13 @@ class RoutedEngines(AsyncExitStack):
                 pause_s *= 2
         await connect(socket, address)
 
+    def add(self, stub):
+        """Add an engine that is loading its weights."""
+        stub.is_starting = True
+        self.stubs = (*self.stubs, stub)
+        self.push_async_callback(stub.stop)
+        return stub
+
     def cut_off(self, stubs, seconds, *, has_route=True):
         """Simulate a network outage of `seconds` that makes the engines in `stubs` and their agents unreachable."""
 
@@ -293,7 +369,7 @@ class RoutedEngines(AsyncExitStack):
         pool = EnginePool(pooled, [(stub.name, stub.url) for stub in self.stubs if not stub.reports], stall_timeout_s)
         proxy = Proxy(
             pool,
-            PromptRouter(ClusterMap(random=Random(1))),
+            PromptRouter(ClusterMap(random=Random(1)), random=Random(getrandbits(32))),
             lambda *_: None,
             fresh,
             RouterSettings(max_wait_s=max_wait_s),
@@ -308,7 +384,7 @@ class RoutedEngines(AsyncExitStack):
         async def poll():
             while True:
                 reporting = [stub for stub in self.stubs if stub.reports and stub.reachable.is_set()]
-                pool.update_from_agents({stub.name: stub.load() for stub in reporting})
+                pool.update_from_agents(loads_of(reporting))
                 await asyncio.sleep(0.5)
 
         self.spawn(poll())
@@ -317,13 +393,14 @@ class RoutedEngines(AsyncExitStack):
         await asyncio.sleep(1)
         return proxy
 
-    async def ask(self, to, path=CHAT, *, picks=False, patience_s=3, **fields):
+    async def ask(self, to, path=CHAT, *, picks=False, patience_s=3, key="", **fields):
         body = {"model": "m", "stream": True, "seconds": 1} | fields
         with suppress(TimeoutError):
             async with asyncio.timeout(patience_s):
                 if picks:
                     return await self._through_gateway(to, path, body)
-                async with self.client.post(to.url + path, json=body) as response:
+                headers = {"Authorization": f"Bearer {key}"} if key else {}
+                async with self.client.post(to.url + path, json=body, headers=headers) as response:
                     try:
                         return Result(response.status, await response.read(), response.headers)
                     except aiohttp.ClientPayloadError:
@@ -337,19 +414,29 @@ class RoutedEngines(AsyncExitStack):
         async def parts():
             yield ProcessingRequest(request_headers=headers({":path": path}))
             yield ProcessingRequest(request_body={"body": json.dumps(body).encode(), "end_of_stream": True})
-            async with self.client.post(f"http://{addresses[0]}{path}", json=body) as response:
+            try:
+                response = await self.client.post(f"http://{addresses[0]}{path}", json=body)
+            except aiohttp.ClientConnectionError:  # Envoy then responds itself
+                yield ProcessingRequest(response_headers=headers({":status": "503"}))
+                return
+
+            async with response:
                 values = {":status": str(response.status), "content-type": response.content_type}
                 yield ProcessingRequest(response_headers=headers(values))
                 async for data in response.content.iter_any():
                     received.append(data)
                     yield ProcessingRequest(response_body={"body": data})
+                yield ProcessingRequest(response_body={"end_of_stream": True})
 
         addresses = []
         received = []
+        refusals = []
         async for reply in EndpointPicker(proxy).process(parts(), None):
+            if reply.HasField("immediate_response"):
+                refusals.append(Result(reply.immediate_response.status.code, reply.immediate_response.body))
             if "envoy.lb" in reply.dynamic_metadata:
                 addresses += reply.dynamic_metadata["envoy.lb"].values()
-        return Result(200, b"".join(received))
+        return refusals[0] if refusals else Result(200, b"".join(received))
 
 
 async def traffic(ask, per_s, seconds):

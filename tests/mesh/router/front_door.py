@@ -31,6 +31,8 @@ GUARDED = ("/v1", "/v2", "/inference")
 class RawEngine:
     """Its name is that of its node. `got`: the bodies of the requests that it has served."""
 
+    space = SPACE
+
     def __init__(self, name, model="m", *, key="", role="both"):
         self.name = name
         self.model = model
@@ -49,7 +51,7 @@ class RawEngine:
 
     def load(self):
         engines = EngineLoads((self.url,))
-        serves = {self.model: namespace_to_json(SPACE).decode()}
+        serves = {self.model: namespace_to_json(self.space).decode()}
         engines.tell(ProcessId(1, "id"), 0.0, queue_tokens=self.queue_tokens, rate=1e3, serves=serves, role=self.role)
         return engines.load(0.0, {})
 
@@ -129,7 +131,7 @@ class FrontDoor:
         server = TestServer(self.proxy.app(), handler_cancellation=True)
         await server.start_server(auto_decompress=False)
         stack.push_async_callback(server.close)
-        self._url = str(server.make_url("")).rstrip("/")
+        self.url = str(server.make_url("")).rstrip("/")
         self._client = await stack.enter_async_context(aiohttp.ClientSession())
 
     def _runs(self, keys, start=0, **_):
@@ -149,7 +151,7 @@ class FrontDoor:
 
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
         pieces = aiohttp.payload.BytesIOPayload(io.BytesIO(data))
-        url = URL(self._url + path, encoded=True)
+        url = URL(self.url + path, encoded=True)
         async with self._client.request(method, url, data=pieces, headers=headers) as response:
             kept = {name.lower(): value for name, value in response.headers.items() if name != "Date"}
             return Response(response.status, kept, await response.text())

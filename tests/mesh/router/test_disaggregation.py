@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import re
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from types import SimpleNamespace
@@ -70,7 +71,7 @@ class Routed:
             return answer.status, await answer.read(), answer.headers
 
     def got(self, engine):
-        return [document for path, document, _ in engine.asked if "token" not in path and "render" not in path]
+        return [document for path, document, _ in engine.asked if not re.search("token|render|health", path)]
 
 
 def run(work, roles=("prefill", "decode"), space=SPACE):
@@ -127,6 +128,21 @@ def test_requests_unfit_for_disaggregation_go_to_the_decoder_alone(more):
     async def work(r):
         _, _, headers = await r.ask(**more)
         assert (headers["x-kvmesh-node"], r.got(r.p), PARAMS in r.got(r.d)[0]) == ("d", [], False)
+
+    run(work)
+
+
+def test_repeat_of_a_request_that_has_crashed_its_prefill_engine_is_not_disaggregated():
+    async def work(r):
+        r.d.hangs = True
+        r.p.status = 500
+        first = asyncio.create_task(r.ask(prompt=[5] * 600))
+        await wait_until_async(lambda: "/health" in r.p.paths(), 10, "the router finds the prefill engine dead")
+        first.cancel()
+        await asyncio.wait([first])
+
+        r.d.hangs = False
+        assert ((await r.ask(prompt=[5] * 600))[0], r.p.paths().count(PATH)) == (200, 1)
 
     run(work)
 

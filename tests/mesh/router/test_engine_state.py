@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 
 from kvmesh.protocol.engine_sleep import says_asleep
-from tests.mesh.router.standalone import ASKED, CHAT, router
+from tests.mesh.router.standalone import ASKED, CHAT, router, through
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until_async
 
@@ -84,7 +84,11 @@ def test_an_engine_that_is_put_to_sleep_through_the_router_is_skipped_at_once(pa
     asyncio.run(scene())
 
 
-@pytest.mark.parametrize("path", ["/sleep", "/wake_up/", "/reset_prefix_cache", "/flush_cache", "/update_weights"])
+@pytest.mark.parametrize(
+    "path",
+    ["/sleep", "/wake_up/", "/reset_prefix_cache", "/flush_cache", "/update_weights", "/init_weights_update_group",
+     "/plugin_weight_update", "/abort_requests", "/checkpoint/prepare", "/dumper/configure"],
+)  # fmt: skip
 def test_control_request_goes_to_the_named_engine_or_to_all_with_control_all(path):
     async def scene():
         async with fleet() as (ask, engines):
@@ -101,6 +105,44 @@ def test_control_request_goes_to_the_named_engine_or_to_all_with_control_all(pat
             assert (status, "succeeded on 2 of 3 engines; it failed on b (500)" in text) == (502, True)
         async with fleet("a") as (ask, engines):
             assert (await ask(path))[:2] == (200, "a")
+
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize("control_all", [False, True])
+@pytest.mark.parametrize("method", ["POST", "PUT", "DELETE"])
+def test_unknown_call_needs_a_named_engine_or_a_served_model(method, control_all):
+    async def scene():
+        async with fleet(control_all=control_all) as (ask, engines):
+            for document in (None, {}, {"model": "unknown"}):
+                status, _, text = await ask("/new", document, method=method)
+                assert (status, "x-kvmesh-node (a, b, c)" in text) == (400, True)
+            assert (await ask("/new", node="d", method=method))[0] == 404
+            assert not reached(engines, "/new")
+
+            for document in (None, {"model": "m"}, {"model": "unknown"}) * 3:
+                assert (await ask("/new", document, "b", method))[:2] == (200, "b")
+            assert reached(engines, "/new") == "b"
+            assert len({(await ask("/new", {"model": "m"}, method=method))[1] for _ in range(30)}) > 1
+            assert (await ask("/new", method="GET"))[0] == 200
+
+    asyncio.run(scene())
+
+
+@through(2)
+async def test_unknown_call_to_a_named_engine_streams(session, url, engines):
+    engines[1].between = asyncio.Event()
+    async with session.post(f"{url}/new", headers={"x-kvmesh-node": "b"}) as answer:
+        assert await answer.content.readany() == b"data: one\n\n"
+        engines[1].between.set()
+        await answer.read()
+
+
+def test_adapter_call_that_only_engines_can_parse_reaches_all_of_them():
+    async def scene():
+        async with fleet() as (ask, engines):
+            await ask("/v1/load_lora_adapter", {"lora_name": "sql", "scale": float("nan")})
+            assert reached(engines, "/v1/load_lora_adapter") == "abc"
 
     asyncio.run(scene())
 

@@ -12,7 +12,7 @@ import pytest
 
 from kvmesh.router.connections import CONNECT_TIMEOUT_S, HOST_GONE_S
 from kvmesh.router.engine_state import FORGET_S, REST_MAX_S, STALL_S
-from tests.mesh.router.fleet import APIS, CHAT, MESSAGES, RoutedEngines, Stub, traffic, virtual
+from tests.mesh.router.fleet import APIS, CHAT, MESSAGES, WATCHDOG_S, RoutedEngines, Stub, traffic, virtual
 
 pytestmark = pytest.mark.slow  # hundreds of requests over HTTP
 
@@ -69,8 +69,7 @@ async def test_retry_avoids_the_engines_that_the_router_has_seen_fail():
             stub.mode = "fails"
         results = await traffic(lambda: fleet.ask(router), 5, 4)
 
-    # The first request that is lost shows two broken engines, and each further one shows at least one more.
-    assert sum(not result.is_ok for result in results) <= len(broken) - 1
+    assert all(result.is_ok for result in results)
 
 
 @pytest.mark.long
@@ -130,17 +129,6 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
     ) as fleet:
         routers = [await fleet.router(), await fleet.router()]
         request_ids = itertools.count()
-        given_up = []
-
-        def check_failure(router, request_id, result):
-            """A request is given up after two engines. The second can be a broken one, but only until the router has
-            seen it fail."""
-            broken_tries = sum(request_id in stub.broken_for for stub in fleet.stubs)
-            assert broken_tries == 2, f"a request that could be retried has failed: {result}"
-
-            last_try = (router, result.headers.get("x-kvmesh-node"))
-            assert last_try not in given_up, "a retry went to an engine that the router has seen fail"
-            given_up.append(last_try)
 
         async def serve(seconds):
             """Send traffic. Returns the results of the clients that wait, and the requests that each engine got."""
@@ -152,8 +140,7 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
                 router = rng.choice(routers)
                 result = await fleet.ask(router, rng.choice(APIS), patience_s=0.5 if leaves else 8, **fields)
 
-                if result.status and not result.is_ok:
-                    check_failure(router, fields["id"], result)
+                assert result.is_ok or not result.status, "a request that could be retried has failed"
                 return None if leaves else result
 
             results = [result for result in await traffic(ask, 2, int(seconds)) if result is not None]
@@ -172,7 +159,6 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
             await asyncio.wait(waiting)
 
         for _ in range(3):
-            given_up.clear()
             broken = rng.sample(fleet.stubs, rng.choice((1, 2)))
             for stub in broken:
                 for member in fleet.stubs:
@@ -289,3 +275,113 @@ async def test_request_that_would_succeed_directly_succeeds_and_none_waits_at_a_
             for engine in router.engines.all():
                 assert engine.state.admits("", time.monotonic()), fault.__name__
                 assert not engine.running_requests, fault.__name__
+
+
+class LastingFaults:
+    """Faults of a fleet with hosts of several engines, through all of which some engine can serve each request.
+
+    The model "m" and its adapter have three hosts, and "solo" and its adapter one engine."""
+
+    MODELS = ("m", "m", "m-adapter", "solo", "solo-adapter")
+
+    def __init__(self, fleet, routers, rng, key):
+        self._fleet = fleet
+        self._routers = routers
+        self._rng = rng
+        self._key = key
+
+    @staticmethod
+    def stub(host, model, key):
+        return Stub(host, model=model, key=key, resolvable={f"{model}-adapter"})
+
+    async def host_fails_its_requests(self):
+        for stub in self._on("a"):
+            stub.mode = "fails"
+
+    async def host_loses_its_gpus(self):
+        for stub in self._on("a"):
+            stub.crash()
+
+    async def all_hosts_but_one_break(self):
+        for host in self._rng.sample("abc", 2):
+            mode = self._rng.choice(("fails", "drains"))
+            for stub in self._on(host):
+                stub.mode = mode
+
+    async def rollout(self):
+        [old] = (stub for stub in self._fleet.stubs if stub.model == "solo" and stub.runner)
+        new = self._fleet.add(self.stub(self._rng.choice("de"), "solo", self._key))
+        await asyncio.sleep(self._rng.uniform(1, 6))
+
+        await new.start()
+        if self._rng.random() < 0.5:
+            old.mode = "drains"
+            await asyncio.sleep(1)
+        await old.stop()
+
+    async def engines_of_an_adapter_stop(self):
+        holders = [stub for stub in self._fleet.stubs if "m-adapter" in stub.adapters]
+        assert holders
+        for stub in holders[:4]:
+            await stub.stop()
+
+    async def client_repeats_a_request_that_crashes_engines(self):
+        router = self._rng.choice(self._routers)
+        fields = {"crashes": self._rng.choice(("early", "late")), "seconds": 2, "id": str(time.monotonic())}
+        before = sum(stub.crashes for stub in self._fleet.stubs)
+        for _ in range(8):
+            result = await self._fleet.ask(router, patience_s=100, key=self._key, **fields)
+            await asyncio.sleep(0.5)
+        assert (result.status, sum(stub.crashes for stub in self._fleet.stubs) - before) == (422, 3)
+
+    def _on(self, host):
+        return [stub for stub in self._fleet.stubs if stub.name == host]
+
+    ALL = (
+        host_fails_its_requests,
+        host_loses_its_gpus,
+        all_hosts_but_one_break,
+        rollout,
+        rollout,
+        engines_of_an_adapter_stop,
+        client_repeats_a_request_that_crashes_engines,
+    )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("key", ["", "secret"], ids=["open", "with an API key"])
+@virtual
+async def test_no_request_fails_that_some_engine_could_serve(key, rng):
+    random.seed(rng.random())
+    lasting = [LastingFaults.stub(host, "m", key) for host in "a" * 8 + "bbcc"]
+    scaled_to_zero = LastingFaults.stub("f", "zero", key)
+    async with RoutedEngines(*lasting, scaled_to_zero, LastingFaults.stub("d", "solo", key)) as fleet:
+        routers = [await fleet.router(), await fleet.router()]
+        request_ids = itertools.count()
+        for router, model in itertools.product(routers, ("zero", "zero-adapter", *LastingFaults.MODELS)):
+            assert (await fleet.ask(router, model=model, key=key)).is_ok
+        await scaled_to_zero.stop()
+
+        async def ask():
+            fields = {"id": next(request_ids), "stream": rng.random() < 0.7, "seconds": rng.choice((1, 3))}
+            fields["model"] = rng.choice(LastingFaults.MODELS)
+            result = await fleet.ask(rng.choice(routers), rng.choice(APIS), patience_s=30, key=key, **fields)
+
+            had_output = any(fields["id"] in stub.streamed_to for stub in fleet.stubs)
+            return None if result.is_ok or had_output else (fields, result[:2])
+
+        async def inject(fault):
+            await asyncio.sleep(rng.uniform(1, 2))
+            await fault(LastingFaults(fleet, routers, rng, key))
+
+        for fault in rng.sample(LastingFaults.ALL, len(LastingFaults.ALL)):
+            failures, _ = await asyncio.gather(traffic(ask, 8, 10), inject(fault))
+            assert list(filter(None, failures)) == [], fault.__name__
+
+            for router, model in itertools.product(routers, ("zero", "zero-adapter")):
+                assert (await fleet.ask(router, model=model, key=key, patience_s=0.5)).status == 503, fault.__name__
+
+            await asyncio.sleep(WATCHDOG_S)
+            for stub in lasting:
+                await stub.start()
+            await asyncio.sleep(STALL_S / 2)

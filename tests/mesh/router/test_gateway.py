@@ -12,6 +12,7 @@ import pytest
 
 pytest.importorskip("grpc", reason="gateways need packages: make setup")
 
+import aiohttp
 import grpc
 from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
 from google.protobuf.struct_pb2 import Struct
@@ -43,11 +44,18 @@ class Context:
         raise LookupError(code)
 
 
+class Offline:
+    """A session that sends nothing, since the engines' addresses are made up."""
+
+    def get(self, *_: Any, **__: Any) -> None:
+        raise aiohttp.ClientConnectionError("offline")
+
+
 class PickerWithEngines:
     """An endpoint picker for the engines a and b, of which b is idle."""
 
     def __init__(self, max_wait_s: float = 1000) -> None:
-        self.engines = EnginePool(None, [("a", f"http://{A}"), ("b", f"http://{B}")])  # type: ignore[arg-type]
+        self.engines = EnginePool(Offline(), [("a", f"http://{A}"), ("b", f"http://{B}")])  # type: ignore[arg-type]
         for engine in self.engines.all():
             engine.address = engine.url.removeprefix("http://")
         self.routes = PromptRouter(ClusterMap(random=Random(1)))
@@ -224,6 +232,19 @@ def test_gateway_handles_sleep_and_stored_responses_like_proxy() -> None:
     assert chosen(picker.talk(*request("/v1/responses", b'{"previous_response_id": "resp_1"}'))) == A
     assert chosen(picker.talk(*request("/v1/responses", b'{"previous_response_id": "resp_2"}'))) == B
     assert refused(picker.talk(*request("/sleep?level=1", b"")))[0] == 400
+
+
+@pytest.mark.parametrize("path", ["/sleep", "/v1/load_lora_adapter", "/unknown"])
+def test_picker_without_bodies_sends_a_change_only_to_a_named_engine(path: str) -> None:
+    def request(**more: str) -> dict[str, Any]:
+        fields = [{"key": name, "value": value} for name, value in ({":path": path, ":method": "POST"} | more).items()]
+        return {"request_headers": {"headers": {"headers": fields}}}
+
+    picker = PickerWithEngines()
+    assert named(picker.talk(request(**{"x-kvmesh-node": "a"}), mode="NONE")[-1]) == A
+
+    picker.engines.all()[0].unreachable("gone")  # that does not make the other one the only engine
+    assert refused(picker.talk(request(), mode="NONE"))[0] == 400
 
 
 @pytest.mark.parametrize("parts", [[{"observability_mode": True}], [body()], [headers(), {"observability_mode": True}]])

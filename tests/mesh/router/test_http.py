@@ -22,14 +22,15 @@ from tests.support.waiting import wait_until_async
 
 
 @through(4)
-async def test_request_that_crashed_two_engines_is_not_sent_to_a_third(
+async def test_request_moves_on_while_its_engines_stay_alive(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     for engine in engines:
         engine.drops = 1
+        engine.handler = lambda path, _: web.Response() if path == "/health" else None
     async with session.post(url + CHAT, json=ASKED) as answer:
         assert answer.status == 502
-    assert sum(engine.drops for engine in engines) == 2
+    assert [engine.paths().count(CHAT) for engine in engines] == [1] * 4
 
 
 @through()

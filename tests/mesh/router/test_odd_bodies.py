@@ -115,7 +115,7 @@ def test_undecodable_inference_is_refused_only_beside_several_base_models(body, 
     async def with_several(door):
         refused = await door.send(CHAT, body, content_encoding=encoding)
         assert (refused.status, "cannot read" in refused.text) == (400, True)
-        assert (await door.send("/v1/other", body, content_encoding=encoding)).status == 200
+        assert (await door.send("/v1/other", body, content_encoding=encoding, x_kvmesh_node="a")).status == 200
         assert (await door.send(f"{CHAT}?model=coder", body, content_encoding=encoding)).status == 200
 
     async def with_one(door):

@@ -10,6 +10,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from kvmesh.router.crashes import Crashes
 from kvmesh.router.learner import KeyLearner, ask_nobody
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.prompt_reader import PromptReader
@@ -38,7 +39,8 @@ def read(
             occupy(engines.all()[1])  # so that the first engine is tried first
 
             histories = PromptHistories()
-            prompts = PromptReader(engines, histories, KeyLearner(engines, histories, SelfCheck(), ask_nobody))
+            learner = KeyLearner(engines, histories, SelfCheck(), ask_nobody)
+            prompts = PromptReader(engines, histories, learner, Crashes(session))
             bodies = [(path, body if isinstance(body, bytes) else json.dumps(body).encode()) for path, body in requests]
             return [
                 await prompts.read(path, RequestBody(body, body), {"Authorization": "Bearer x"})
@@ -50,13 +52,13 @@ def read(
 
 def text(request: InferenceRequest) -> str:
     assert request.tokens is not None
-    return bytes(request.tokens).decode()
+    return bytes(list(request.tokens)).decode()
 
 
 def test_same_tools_with_different_system_prompt_do_not_reuse_cached_tokens() -> None:
     tools = [{"type": "function", "function": {"name": "f", "description": "long " * 2000}}]
     asked = [(CHAT, {"tools": tools, "messages": [{"role": "system", "content": name}, HELLO]}) for name in "ab"]
-    assert bytes(read(*asked)[0][1].tokens).startswith(b"<system>b")
+    assert text(read(*asked)[0][1]).startswith("<system>b")
 
 
 def test_chat_messages_are_tokenized_with_the_engines_template() -> None:
@@ -84,7 +86,7 @@ def test_whole_request_goes_to_the_render_endpoint_if_the_engine_has_one() -> No
 )
 def test_completion_prompts_are_tokenized(prompt: object, tokens: list[int]) -> None:
     (request,), engine = read(("/v1/completions", {"prompt": prompt}))
-    assert request.tokens == tokens
+    assert list(request.tokens) == tokens
     assert bool(engine.asked) == (tokens == [97, 98])  # a prompt of token IDs needs no tokenizing
 
 

@@ -119,7 +119,7 @@ async def test_request_is_retried_on_another_engine_before_its_response_begins(
         async with session.post(url + CHAT, json=ASKED) as answer:
             assert await answer.read() == b"data: one\n\ndata: two\n\n"
     a.drops = b.drops = 1
-    async with session.post(f"{url}/start_profile", json={}) as answer:
+    async with session.post(f"{url}/unknown", json={"model": "m"}) as answer:
         assert answer.status == 502
     assert a.drops + b.drops == 1  # no retry: the engine may have executed the request
 
