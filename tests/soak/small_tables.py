@@ -44,6 +44,7 @@ NODE_BOUNDS = {
     "kvmesh.store.store.REFUSED_REMEMBERED_MAX": 256,
     "kvmesh.tiers.hints.TURNS_MAX": 128,
     "kvmesh.tiers.peer_reads.EXPECTED_MAX": 512,
+    "kvmesh.tiers.peer_reads.PROBED_MAX": 256,
     "kvmesh.web.history.SPAN_S": 60.0,
 }
 CONNECTOR_BOUNDS = {

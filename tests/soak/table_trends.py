@@ -29,7 +29,7 @@ class TableTrends:
             os.kill(pid, CENSUS_SIGNAL)
             wait_until(path.exists, CENSUS_TIMEOUT_S, f"{name} has counted its tables")
             sizes = Counter(json.loads(path.read_text()))
-            assert "Journal._ring" in sizes or "ChunkIndex._equal" in sizes, f"the census misses the tables of {name}"
+            assert "ChunkIndex.buckets" in sizes, f"the census misses the tables of {name}"
             self._quarters[name].append(sizes)
 
     def table(self):
