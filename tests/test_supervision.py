@@ -37,6 +37,7 @@ UNSUPERVISED = {
     "mesh/node/agent_process.py wait": "it only has the name of a method with a loop",
     "transport/route_table.py close": "the same",
     "mesh/purge/replication.py wait": "the same",
+    "mesh/purge/replication.py wait_for": "the same",
 }
 """Tasks and threads with a ``while`` loop that start without the supervisor."""
 TASKS = (

@@ -8,7 +8,7 @@ chain begins or branches, it goes to the disk with the fewest bytes assigned rel
 that it would need there. That prefix is copied, so a shared system prompt is on each disk.
 
 A *spare* chunk is one that the admission policy has not selected. It takes only free space, waits until a disk has
-nothing else to write, and is that disk's first victim until it is used again. So it costs other chunks nothing.
+nothing else to write, and gives way to other chunks until it is used again (`spare`).
 
 Runs on the event loop.
 """

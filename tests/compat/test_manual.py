@@ -22,7 +22,10 @@ from tests.support.waiting import wait_until
 CHANGED = {
     "--no-second-copies",
     "KVMESH_NO_SECOND_COPIES",
+    "bytes_a_day",
     "fixed_weights",
+    "free_share",
+    "idle",
     "second_copies",
     "second_copies_held_bytes",
     "second_copy_bytes",

@@ -100,9 +100,9 @@ class Reference:
 
 
 def slow_disks(chunk_s):
-    async def write(disk, writes, real=Disk.write):
+    async def write(disk, writes, spare, real=Disk.write):
         await asyncio.sleep(chunk_s * len(writes))
-        return await real(disk, writes)
+        return await real(disk, writes, spare)
 
     return mock.patch.object(Disk, "write", write)
 

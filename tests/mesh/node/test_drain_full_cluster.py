@@ -106,6 +106,7 @@ def test_reads_from_disk_do_not_evict_chunks_that_have_yet_to_move(start, latest
 
 @pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
 @pytest.mark.parametrize("how", ["drain", "spill", "shutdown"])
+@pytest.mark.usefixtures("without_free_space")
 def test_stale_chunks_keep_their_age_on_disk_and_give_way_to_recent_ones(start, agents, how, restarts):
     cache = start("cache", (32,), memory=32, is_cache_node=how != "shutdown", disk_write="asked")
     first = start("first", memory=32)
@@ -353,9 +354,9 @@ def test_saving_a_peers_memory_does_not_overflow_its_disk_while_another_has_cold
     fill(leaving := start("leaving"), 8, SEEDS)
     disk = peer.agent.disk.disks[0]
 
-    async def write_slowly(chunks, real=disk.write):
+    async def write_slowly(*arguments, real=disk.write):
         await asyncio.sleep(0.03)
-        return await real(chunks)
+        return await real(*arguments)
 
     monkeypatch.setattr(disk, "write", write_slowly)
     assert drain_together([leaving], [peer, other]).lost <= stale
@@ -373,9 +374,9 @@ def test_evictions_for_writes_that_outlast_the_drain_are_reported(start, monkeyp
     may_write = asyncio.Event()
     disk = peer.agent.disk.disks[0]
 
-    async def write_late(chunks, real=disk.write):
+    async def write_late(*arguments, real=disk.write):
         await may_write.wait()
-        return await real(chunks)
+        return await real(*arguments)
 
     monkeypatch.setattr(disk, "write", write_late)
     report = host.mesh.drain(timeout_s=1)

@@ -78,6 +78,7 @@ def test_memory_and_disk_are_copied_and_the_host_keeps_its_chunks_with_their_age
     assert not host.put(chain(0)).refused
 
 
+@pytest.mark.usefixtures("without_free_space")
 def test_copied_chunks_are_no_duplicates_cause_no_writes_and_keep_their_pins_at_home(agents, idle, caplog):
     cache, host = cluster(agents, disk_write="asked")
     host.put(chain(0), pin=True)

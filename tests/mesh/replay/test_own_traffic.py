@@ -170,7 +170,7 @@ def test_comparison_has_the_result_of_each_single_run(cli, replay, save):
 
     _, sized, compared, conclusions = cli("replay", *flags, env={"COLUMNS": "80"}).out.split("\n\n")
     rows = [row.split()[:3] for row in sized.splitlines() if "GiB" in row]
-    assert rows == [["1MiB", "1GiB", "50.0%"], ["4MiB", "1GiB", "75.0%"]]
+    assert rows == [["1MiB", "1GiB", "75.0%"], ["4MiB", "1GiB", "75.0%"]]
     assert (compared.count("local offloading"), conclusions.count("gains nothing")) == (4, 4)
 
 

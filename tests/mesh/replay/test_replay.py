@@ -114,8 +114,15 @@ def test_disk_holds_chunks_evicted_from_memory() -> None:
     found = with_disk(trace, writes_all=True)
     assert (found["hit_rate"], found["disk_hit_rate"], found["disk_bytes_written"]) == (9 / 15, 9 / 15, 6_000_000)
     found = with_disk(trace, writes_all=False)
-    assert (found["disk_hit_rate"], found["disk_bytes_written"]) == (3 / 15, 6_000_000), "written when asked for again"
+    assert (found["disk_hit_rate"], found["disk_bytes_written"]) == (9 / 15, 6_000_000), "written into free space"
     assert with_disk(trace, writes_all=True, rate=1e6)["hit_rate"] == 0, "computing is faster"
+
+
+def test_full_disk_takes_only_chunks_that_are_asked_for_again() -> None:
+    once = [(at_s, [100 + 3 * at_s + index for index in range(3)]) for at_s in range(6)]
+    trace = requests(*once, (6, [1, 2, 3]), (7, [4, 5, 6]), (8, [1, 2, 3]), (9, [4, 5, 6]), (10, [1, 2, 3]))
+    found = with_disk(trace, writes_all=False)
+    assert (found["disk_hit_rate"], found["disk_bytes_written"]) == (3 / 33, 16_000_000)
 
 
 def test_replay_fetches_chunks_from_a_peers_disk() -> None:

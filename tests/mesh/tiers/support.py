@@ -139,8 +139,7 @@ def held_keys(held: Any) -> set[bytes]:
 
 def admitted_to_disk(agent: Any, keys: Sequence[bytes]) -> list[bytes]:
     """The keys of the chunks that an agent's disks have, and not only because they had free space."""
-    spare = {key for disk in agent.disk.disks for key in disk.index.order.demoted_among(keys)}
-    return [key for key in keys if agent.disk.get(key) and key not in spare]
+    return [key for key in keys if any(disk.has(key) and key not in disk.spare for disk in agent.disk.disks)]
 
 
 @contextmanager

@@ -24,6 +24,7 @@ def test_full_memory_keeps_all_chunks_with_their_bytes_and_labels(agents):
 
 
 @pytest.mark.parametrize("case", ["no disk", "not written", "pinned"])
+@pytest.mark.usefixtures("without_free_space")
 def test_chunks_that_cannot_be_reread_stay_in_memory(agents, case):
     node = Node(agents, disks=() if case == "no disk" else (64,), disk_write="asked")
     document = chain(1)

@@ -21,6 +21,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize(("share", "kept"), [(0.0, 0), (0.125, 8), (0.5, 12)])
+@pytest.mark.usefixtures("without_free_space")
 def test_retention_budget_applies_on_disk_and_pin_reports_the_retained_count(
     agents: LocalAgents, cli: Cli, share, kept
 ) -> None:
@@ -41,8 +42,8 @@ def test_retained_count_waits_for_the_last_write(agents, monkeypatch, chunks):
     real_inspect = type(node.mesh).inspect
     was_inspected = asyncio.Event()
 
-    async def write(batch, real=disk.write):
-        written = await real(batch)
+    async def write(batch, spare, real=disk.write):
+        written = await real(batch, spare)
         if keys[-1] in written:
             await was_inspected.wait()
         return written

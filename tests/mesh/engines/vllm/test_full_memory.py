@@ -254,6 +254,7 @@ def test_superseded_checkpoints_are_not_retained(start, agents):
     assert a.mesh.stats()["store"]["kept_bytes"] < (68 + 2 * (8 + 10) + 6) * SIZE
 
 
+@pytest.mark.usefixtures("without_free_space")
 def test_disk_gets_the_checkpoint_that_a_turn_uses_and_none_that_it_supersedes(start, agents, tmp_path):
     a = start("a", 1000, HYBRID, disks=(f"{tmp_path}:32MiB",))
     history = a.answer(chunks(34.5, 1), response=chunks(8, 2)).all_token_ids
