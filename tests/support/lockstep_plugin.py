@@ -3,6 +3,7 @@
 import shlex
 import subprocess
 import sys
+import tempfile
 
 import pytest
 
@@ -34,7 +35,9 @@ def pytest_pyfunc_call(pyfuncitem):
 
     config = pyfuncitem.config
     words = command(config, pyfuncitem.nodeid)
-    ran = subprocess.run([*words, "-q", "--tb=short"], cwd=config.rootpath, capture_output=True, text=True)
+    with tempfile.TemporaryDirectory() as folder:  # in pytest's own, seeded runs would collide while they clean up
+        flags = ["-q", "--tb=short", f"--basetemp={folder}"]
+        ran = subprocess.run([*words, *flags], cwd=config.rootpath, capture_output=True, text=True)
     if ran.returncode or "1 passed" not in ran.stdout:
         pytest.fail(f"{ran.stdout}{ran.stderr}\nRepeat it with: {shlex.join(words)}", pytrace=False)
     return True
