@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from .hosts import create_hosts, shell, wait_until
+from .hosts import LOGS, create_hosts, shell, wait_until
 from .slots import check_takeover
 
 EXPORT = Path("/srv/samba")
@@ -12,10 +12,10 @@ interfaces = lo
 bind interfaces only = yes
 disable netbios = yes
 load printers = no
-map to guest = bad user
+log file = {LOGS}/smbd.log
+log level = 1
 [share]
 path = {EXPORT}
-guest ok = yes
 read only = no
 """
 
@@ -23,10 +23,18 @@ read only = no
 def _mount_share():
     create_hosts()
     Path("/etc/samba/smb.conf").write_text(CONFIGURATION)
-    shell(f"ip link set lo up; modprobe cifs; install --directory --owner=nobody {EXPORT} /run/samba; smbd --daemon")
+    shell(f"""
+        ip link set lo up
+        modprobe cifs
+        mkdir -p /run/samba
+        install --directory --owner=h1 {EXPORT}
+        printf 'test\\ntest\\n' | smbpasswd -s -a h1
+        smbd --daemon
+    """)
     wait_until(lambda: ":01BD" in Path("/proc/net/tcp").read_text(), "Samba listens on port 445")
     for host in (1, 2, 3):
-        shell(f"mkdir /smb{host}; mount -t cifs -o guest,nosharesock,uid=h{host} //127.0.0.1/share /smb{host}")
+        options = f"username=h1,password=test,nosharesock,uid=h{host}"
+        shell(f"mkdir /smb{host}; mount -t cifs -o {options} //127.0.0.1/share /smb{host}")
 
 
 def new_agents_take_over_the_slots_of_killed_ones():
