@@ -7,6 +7,7 @@ At `CENSUS_SIGNAL` the process writes the sizes of its tables to ``$SOAK_CENSUS/
 """
 
 import asyncio
+import ctypes
 import functools
 import gc
 import json
@@ -22,6 +23,7 @@ from tests.days.census import table_sizes
 
 CENSUS_SIGNAL = signal.SIGUSR1
 CENSUS_FOLDER = "SOAK_CENSUS"
+HEAP_ROWS = ("all of Python's blocks", "KiB of malloc in use", "KiB of malloc that are free")
 CACHED_CALLS_MAX = 128
 NODE_BOUNDS = {
     "kvmesh.breaks.detector.MEMORY_BYTES_MAX": 1 << 18,
@@ -32,7 +34,11 @@ NODE_BOUNDS = {
     "kvmesh.fetch.directory.NAMED_CHUNKS_MAX": 512,
     "kvmesh.protocol.messages.SESSION_SPACES_MAX": 48,
     "kvmesh.provenance.display_names.LABELLED_CHUNKS_MAX": 1024,
+    "kvmesh.protocol.queries.purge_log.KEPT_MAX": 16,
+    "kvmesh.provenance.facts.SERVED_MAX": 32,
+    "kvmesh.purge.log.GONE_KEPT_MAX": 4,
     "kvmesh.purge.matching.VERDICTS_MAX": 128,
+    "kvmesh.queries.savings.PERIOD_S": 300.0,
     "kvmesh.queries.usage.GETS_REMEMBERED_MAX": 64,
     "kvmesh.queries.usage.PREFIXES_REMEMBERED_MAX": 64,
     "kvmesh.routing.account.CACHE_TOKENS_ASSUMED": 4096,
@@ -69,6 +75,25 @@ def _small_lru_cache(maxsize=128, typed=False, real=functools.lru_cache):
     return real(maxsize, typed)
 
 
+class _MallocInfo(ctypes.Structure):
+    """glibc's ``struct mallinfo2``."""
+
+    _fields_ = tuple(
+        (name, ctypes.c_size_t)
+        for name in "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost".split()  # noqa: SIM905
+    )
+
+
+def _heap_sizes():
+    """They tell memory that is in use from memory that the allocator keeps."""
+    gc.collect()
+    mallinfo = ctypes.CDLL(None).mallinfo2
+    mallinfo.restype = _MallocInfo
+    malloc = mallinfo()
+    sizes = sys.getallocatedblocks(), (malloc.uordblks + malloc.hblkhd) >> 10, malloc.fordblks >> 10
+    return dict(zip(HEAP_ROWS, sizes, strict=True))
+
+
 def _write_census(_signal, _frame):
     """A child counts, so that counting does not add to the memory of the process."""
     path = Path(os.environ[CENSUS_FOLDER], f"{os.getpid()}.json")
@@ -83,8 +108,8 @@ def _write_census(_signal, _frame):
         if not os.fork():  # the process does not wait for its grandchild
             os.closerange(3, os.sysconf("SC_OPEN_MAX"))
             gc.unfreeze()  # a node freezes what it has at its start, which hides the roots
-            sizes = table_sizes(loop)
-            sizes["all of Python's blocks"] = sys.getallocatedblocks()
+            heap = _heap_sizes()
+            sizes = table_sizes(loop) | heap
             path.with_suffix(".new").write_text(json.dumps(sizes))
             path.with_suffix(".new").rename(path)
     finally:

@@ -4,7 +4,7 @@ import json
 import os
 from collections import Counter
 
-from tests.soak.small_tables import CENSUS_SIGNAL
+from tests.soak.small_tables import CENSUS_SIGNAL, HEAP_ROWS
 from tests.support.waiting import wait_until
 
 CENSUS_TIMEOUT_S = 120
@@ -33,10 +33,12 @@ class TableTrends:
             self._quarters[name].append(sizes)
 
     def table(self):
-        """The tables of each node that have grown most."""
+        """The heap of each node, and its tables that have grown most."""
         lines = [f"{'objects by quarter':<62}{1:>9}{2:>9}{3:>9}{4:>9}"]
         for name, quarters in self._quarters.items():
-            for table, growth in (quarters[3] - quarters[1]).most_common(TABLES_SHOWN_MAX):
-                if growth >= GROWTH_SHOWN_MIN:
-                    lines.append(f"{f'{name}: {table}':<62}{''.join(f'{sizes[table]:9}' for sizes in quarters)}")
+            growths = (quarters[3] - quarters[1]).most_common()
+            grown = [table for table, growth in growths if growth >= GROWTH_SHOWN_MIN and table not in HEAP_ROWS]
+            for table in (*HEAP_ROWS, *grown[:TABLES_SHOWN_MAX]):
+                cells = "".join(f"{sizes[table]:9}" for sizes in quarters)
+                lines.append(f"{f'{name}: {table}':<62}{cells}")
         return "\n".join(lines)
