@@ -42,7 +42,7 @@ def history(monkeypatch):
     return events
 
 
-def test_equal_schedules_give_equal_histories(request, monkeypatch):
+def test_equal_schedules_give_equal_histories(request, monkeypatch, tmp_path):
     if lockstep.scheduler is not None:  # one of the processes below
         print("history", hashlib.sha256(repr(history(monkeypatch)).encode()).hexdigest())
         return
@@ -50,7 +50,8 @@ def test_equal_schedules_give_equal_histories(request, monkeypatch):
     # The runs compete for the cores, so their real timing differs.
     command = [*lockstep_plugin.command(request.config, request.node.nodeid), "-s"]
     runs = [
-        subprocess.Popen(command + flags, stdout=subprocess.PIPE, text=True) for flags in ([], [], ["--schedule=-1"])
+        subprocess.Popen([*command, *flags, f"--basetemp={tmp_path / str(number)}"], stdout=subprocess.PIPE, text=True)
+        for number, flags in enumerate(([], [], ["--schedule=-1"]))
     ]
     try:
         outputs = [run.communicate()[0] for run in runs]
