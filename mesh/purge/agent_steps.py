@@ -58,7 +58,7 @@ class AgentSteps:
                 answer.away = away
             case "list":
                 tally = self._purger.tallies.get(tombstone.id) or Tally()
-                tally.listed.update(unpack_keys(query.keys))
+                tally.listed.update(dict.fromkeys(unpack_keys(query.keys), tombstone))
                 self._purger.tallies.put(tombstone.id, tally)
             case "wait":
                 answer.is_busy = self._purger.is_busy(tombstone) or self._custodies.has_loading_disk
@@ -108,13 +108,16 @@ class AgentSteps:
         """This includes the chunks that a recent request has labelled, and that only peers have."""
         sets = self._held.retention.labels.sets
         wanted = label_set(query.value)
-        found: list[bytes] = []
-        async for keys in in_turns(list(sets), READ_AT_ONCE):
-            found += [key for key in keys if sets.get(key, 0) & wanted == wanted]
+        found: dict[bytes, None] = {}
+        async for keys in in_turns(list(self._facts.unconfirmed.get(query.value, ())), READ_AT_ONCE):
+            found.update(dict.fromkeys(keys))
 
-        if not query.is_dry_run:
-            self._facts.add_unconfirmed(query.value, found)
-        return list(dict.fromkeys([*found, *self._facts.unconfirmed.get(query.value, ())]))
+        async for keys in in_turns(list(sets), READ_AT_ONCE):
+            labelled = [key for key in keys if sets.get(key, 0) & wanted == wanted]
+            found.update(dict.fromkeys(labelled))
+            if not query.is_dry_run:
+                self._facts.add_unconfirmed(query.value, labelled)
+        return list(found)
 
     async def _count(self, query: PurgeStepQuery) -> PurgeStepAnswer:
         """What the purge has deleted here, or would; and what it cannot reach."""
@@ -122,7 +125,7 @@ class AgentSteps:
         tally = self._purger.tallies.pop(tombstone.id, None) or Tally()
         away = await self._away()
 
-        listed = dict.fromkeys(tally.listed, tombstone) if query.is_dry_run else {}
+        listed = tally.listed if query.is_dry_run else {}
         matches, unknown = await self._purger.scan(Matcher([tombstone], self._facts), listed, self._held.indexes())
         if query.is_dry_run:
             for key, (_, size_bytes) in matches.items():

@@ -126,6 +126,8 @@ class Purges:
         """Run a step on a node. None if it does not respond."""
         if member.name != self.discovery.identity.name:
             return await ask_peer(self._call, member.address, query, answer, PURGE_STEP_S)
+
+        await asyncio.sleep(0)  # as a call to a peer would, so that engines are served between pages
         own = await self.answer(query)
         return own if isinstance(own, answer) else None
 
