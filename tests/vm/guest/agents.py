@@ -125,6 +125,18 @@ class Agent(Client):
         [process] = [child for child in self._process.children(recursive=True) if "read" in child.cmdline()]
         return process
 
+    @contextlib.contextmanager
+    def frozen(self):
+        """Meanwhile the agent responds to no peer."""
+        processes = self._process.children(recursive=True)
+        for process in processes:
+            process.suspend()
+        try:
+            yield
+        finally:
+            for process in processes:
+                process.resume()
+
     def kill(self):
         for first in self._process.children():
             first.kill()  # killing PID 1 ends the whole PID namespace

@@ -71,7 +71,8 @@ def partition_that_outlasts_a_lock_leaves_the_slot_to_the_later_agent():
     _set_link(1, is_up=False)
     old.put(chain(3, 8))
     time.sleep(2 * LEASE_S)
-    new = SlotAgent("nfs", 2, "new", folder).opened()
+    with old.frozen():  # nobody takes the slot of a live member
+        new = SlotAgent("nfs", 2, "new", folder).opened()
     later = new.write(chain(4, 8))
     assert (os.listdir(folder), new.disk()["loaded"]) == (["0"], 16)
     assert not new.mesh.purge(tenant="purged")["complete"], "the old agent cannot know yet that it has lost its slot"
