@@ -19,7 +19,7 @@ import sys
 from collections.abc import Collection
 from typing import Final
 
-# From the kernel's headers linux/memfd.h, fcntl.h, mempolicy.h, mman.h and falloc.h; architecture-independent.
+# From the kernel's headers linux/memfd.h, fcntl.h, mempolicy.h, mman.h, falloc.h and prctl.h; the same everywhere.
 MFD_CLOEXEC = 1
 MFD_ALLOW_SEALING = 2
 MFD_HUGETLB = 4
@@ -35,6 +35,7 @@ MPOL_F_NUMA_BALANCING = 1 << 13
 MPOL_F_STATIC_NODES = 1 << 15
 MADV_POPULATE_READ = 22
 FALLOC_FL_KEEP_SIZE = 1
+PR_SET_PDEATHSIG = 1
 
 NUMBERS: Final = {
     "x86_64": {"memfd_create": 319, "pidfd_open": 434, "mbind": 237, "set_mempolicy": 238, "get_mempolicy": 239,
@@ -59,6 +60,14 @@ def pidfd_open(pid: int) -> int:
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     return _call("pidfd_open", pid, 0)
+
+
+def signal_at_parent_exit(signal: int) -> None:
+    """Have the kernel send this process `signal` when its parent exits, even by SIGKILL.
+
+    The parent may have exited already, so check ``os.getppid`` afterwards.
+    """
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal)
 
 
 def reserve_space(fd: int, size_bytes: int) -> None:

@@ -7,12 +7,11 @@ The kernel sends SIGTERM when the parent exits, even by SIGKILL. So no process i
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import sys
 
-PR_SET_PDEATHSIG = 1
+from kvmesh.transport.syscalls import signal_at_parent_exit
 
 
 def main() -> None:
@@ -20,7 +19,7 @@ def main() -> None:
     parent = int(sys.argv[1])
     command = sys.argv[2:]
 
-    ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+    signal_at_parent_exit(signal.SIGTERM)
     if os.getppid() != parent:  # the parent exited before the signal was requested
         sys.exit(1)
     os.execv(command[0], command)  # noqa: S606 - no shell is wanted

@@ -20,6 +20,7 @@ import contextlib
 import functools
 import mmap
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable
@@ -29,7 +30,7 @@ from kvmesh.node import placement
 from kvmesh.node.memory import Memory, memory_now
 from kvmesh.transport import numa
 from kvmesh.transport.limits import MIB
-from kvmesh.transport.syscalls import MADV_POPULATE_READ
+from kvmesh.transport.syscalls import MADV_POPULATE_READ, signal_at_parent_exit
 
 PREFAULT_STEP_BYTES: Final = numa.STRIPE_BYTES
 """The amount allocated per step, which takes a few milliseconds."""
@@ -131,5 +132,7 @@ def _wait_for_memory() -> bool:
 
 
 if __name__ == "__main__":
+    # On busy cores, an orderly exit at idle priority can take minutes, in which this process would hold the arena.
+    signal_at_parent_exit(signal.SIGKILL)
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
     prefault(int(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), _wait_for_memory, lambda: _report_once(OVERFLOWS))

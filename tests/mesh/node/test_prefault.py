@@ -5,12 +5,14 @@ import logging
 import os
 import resource
 
+import psutil
 import pytest
 
 import kvmesh
 from kvmesh.node import agent_process, prefault
 from kvmesh.node.memory import Memory
 from kvmesh.store.arena import Arena
+from tests.support.cluster import Cluster
 from tests.support.numa import FakeNumaHost, Node
 from tests.support.waiting import wait_until
 
@@ -141,3 +143,26 @@ def test_agent_warns_once_of_a_shortage_and_allocates_after_it(arena, tmp_path, 
     assert taken_bytes(arena) == (arena.size_bytes if is_freed else 0)
     assert caplog.text.count("can spare") == 1
     assert ("the whole host memory cache is allocated" in caplog.text) == is_freed
+
+
+@pytest.mark.slow  # starts an agent
+def test_killed_agent_leaves_no_process_that_holds_its_arena(tmp_path):
+    """The process is stopped here. Busy cores do much the same to it, since it has idle priority."""
+    flag = tmp_path / "full"
+    flag.touch()
+    only_prefault = f"import sys\nif {prefault.__name__!r} in sys.orig_argv: exec({FULL_HOST.format(flag=str(flag))!r})"
+    (tmp_path / "sitecustomize.py").write_text(only_prefault)
+
+    with Cluster(tmp_path, {"PYTHONPATH": str(tmp_path)}) as cluster:
+        agent = cluster.agent("a")
+        wait_until(lambda: "can spare" in agent.log, 60, "the process waits for memory")
+        (child,) = (child for child in psutil.Process(agent.pid).children() if prefault.__name__ in child.cmdline())
+        child.suspend()
+
+    def has_exited():
+        try:
+            return child.status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    wait_until(has_exited, 60, "the process has exited")
