@@ -23,8 +23,9 @@ from benchmarks.serving.hosts import Hosts, LinkedHosts
 from benchmarks.serving.model import small_model, tiny_model, token_bytes
 from benchmarks.serving.processes import RunError, isolate
 from benchmarks.serving.results import SYSTEMS, load_runs
-from benchmarks.serving.runner import plan_runs, run_all
+from benchmarks.serving.runner import Traces, plan_runs, run_all
 from benchmarks.serving.series import read_series
+from benchmarks.serving.subagents import read_recorded
 from benchmarks.serving.systems import Installation
 from benchmarks.serving.testbed import Pace, Testbed
 from benchmarks.serving.workloads import WORKLOADS
@@ -75,6 +76,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--engines", type=int, metavar="N", help="number of vLLM servers (default 4 with --pace, else 2)")
     add("--long-prefill", type=int, default=2048, metavar="TOKENS", help="with --pace: long_prefill_token_threshold")
     add("--trace", type=Path, metavar="FILE", help="for agents: the output of benchmarks.support.agent_trace")
+    add("--sessions", type=Path, metavar="PATH", help="for subagents: a file or folder of sessions in WEKA's format")
     folders = parser.add_mutually_exclusive_group()
     folders.add_argument("--out", type=Path, metavar="DIR", help="for results and logs (default: a new one)")
     folders.add_argument(
@@ -90,11 +92,13 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[
     """Validate the options and run the benchmarks. Returns the results folder, and whether no run failed."""
     if not 0 < options.scale <= 1:
         parser.error("--scale: more than 0, and at most 1")
-    try:
-        if options.trace:
-            read_sessions(options.trace)
-    except ValueError as error:
-        parser.error(f"--trace: {error}")
+    traces = Traces(options.trace, options.sessions)
+    for flag, path, read in (("--trace", traces.coding, read_sessions), ("--sessions", traces.sessions, read_recorded)):
+        try:
+            if path:
+                read(path)
+        except ValueError as error:
+            parser.error(f"{flag}: {error}")
 
     systems = [*dict.fromkeys(options.system or SYSTEMS)]
     workloads = [*dict.fromkeys(options.workload or WORKLOADS)]
@@ -109,7 +113,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[
     if not (runs := plan_runs(systems, workloads, seeds, options.scale, testbed)):
         parser.error(
             "the workload kill needs kvmesh-router, drain kvmesh-pd, disaggregated kvmesh-pd or nixl-pd, "
-            "and agents-replace a system without Dynamo"
+            "and agents-replace a system without Dynamo; offload-parent runs only subagents"
         )
 
     python = Path(os.environ.get("KVMESH_VLLM") or Path(sys.prefix, "vllm/bin/python")).absolute()
@@ -134,7 +138,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[
 
     with contextlib.closing(hosts):
         installation = Installation(python, Path(sys.prefix, "serving"), model, testbed, hosts, long_model)
-        return out, run_all(runs, installation, options.trace, out)
+        return out, run_all(runs, installation, traces, out)
 
 
 def main(argv: list[str] | None = None) -> int:

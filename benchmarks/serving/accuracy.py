@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from benchmarks.serving.agents import ID_TOKENS, WARM_UP_OUTPUT_TOKENS, Window, output_tokens
+from benchmarks.serving.agents import ID_TOKENS, WARM_UP_OUTPUT_TOKENS, Window, agent_window, output_tokens
 from benchmarks.serving.prediction import SETTLING_MS, WARM_UP_GAP_MS
 from benchmarks.serving.results import Row
 from benchmarks.serving.series import read_series
@@ -50,10 +50,10 @@ class Result(NamedTuple):
 def predict(trace: Path, workload: str, seed: int) -> tuple[Result, Result]:
     """What the simulator gives for kvmesh and for offloading."""
     profile = WORKLOADS[workload].profile
-    window = Window(trace, seed, WORKLOADS[workload].requests * TESTBED.engines // 2)
+    window = agent_window(trace, seed, WORKLOADS[workload].requests * TESTBED.engines // 2)
     filler = _filler(profile)
     warm_up = _warm_up(filler, window)
-    measured = [_as_sent(row, output_tokens(row)) for session in window.sessions for row in session]
+    measured = [_as_sent(row, output_tokens(row)) for rows in window.conversations for row in rows]
     measured.sort(key=lambda row: row.timestamp)
 
     def route(mesh: SimulatedMesh, job: Job) -> Cost:

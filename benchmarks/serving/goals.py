@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from benchmarks.serving.capacity import TARGET_MS, conversations_at_target
 from benchmarks.serving.results import DISAGGREGATING, SYSTEMS, Row
-from benchmarks.serving.workloads import AGENT_LOADS, DISAGGREGATED, DRAIN
+from benchmarks.serving.workloads import AGENT_LOADS, DISAGGREGATED, DRAIN, SUBAGENTS
 from benchmarks.support.figures import Figure
 
 ROUND_ROBIN = "kvmesh"
@@ -61,6 +61,9 @@ GOALS = (
     Goal("agents-tight", "computed_tokens", ROUTER, RIVALS, 0.8),
     Goal("agents-tight", "ttft_mean_ms", ROUTER, RIVALS, 0.8),
     Goal("agents-replace", "ttft_p90_ms", ROUTER, RIVALS, 0.6),
+    Goal(SUBAGENTS, "ttft_mean_ms", ROUTER, RIVALS, 0.6),
+    Goal(SUBAGENTS, "ttft_p90_ms", ROUTER, RIVALS, 0.5),
+    Goal(SUBAGENTS, "ttft_p50_ms", ROUTER, RIVALS, 0.9),
     Goal("chat", "requests_per_s", ROUTER, RIVALS, 1),
     Goal("chat", "requests_per_s", ROUTER, ["oracle"], 0.95),
     Goal("chat", "ttft_mean_ms", ROUTER, RIVALS, 0.9),

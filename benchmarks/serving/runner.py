@@ -12,8 +12,9 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
-from benchmarks.serving.agents import AgentReplay
+from benchmarks.serving.agents import AgentReplay, agent_window
 from benchmarks.serving.dynamo import LMCacheBehindDynamo, OffloadingBehindDynamo
 from benchmarks.serving.kvmesh_systems import DisaggregatedDeployment, KVMeshDeployment
 from benchmarks.serving.measurement import Client, Measurement
@@ -21,9 +22,10 @@ from benchmarks.serving.offloading import OffloadingDeployment
 from benchmarks.serving.processes import RunError
 from benchmarks.serving.results import DISAGGREGATING, Run
 from benchmarks.serving.rivals import LMCacheDeployment, LMCacheDiskDeployment, MooncakeDeployment, NixlDeployment
+from benchmarks.serving.subagents import subagent_window
 from benchmarks.serving.systems import Deployment, Installation, OracleDeployment
 from benchmarks.serving.testbed import Profile, Testbed
-from benchmarks.serving.workloads import DISAGGREGATED, DRAIN, WORKLOADS, ClientPlan, client_plan
+from benchmarks.serving.workloads import DISAGGREGATED, DRAIN, SUBAGENTS, WORKLOADS, ClientPlan, client_plan
 from benchmarks.support.figures import machine
 from kvmesh import KVMeshError
 
@@ -43,6 +45,17 @@ DEPLOYMENTS: dict[str, type[Deployment]] = {
 }
 
 
+class Traces(NamedTuple):
+    """The files that workloads replay, if they are given."""
+
+    coding: Path | None = None
+    sessions: Path | None = None
+
+    def of(self, workload: str) -> tuple[str, Path | None]:
+        """The flag that names a workload's file, and the file."""
+        return ("--sessions", self.sessions) if workload == SUBAGENTS else ("--trace", self.coding)
+
+
 def plan_runs(
     systems: Sequence[str], workloads: Sequence[str], seeds: Sequence[int], scale: float, testbed: Testbed
 ) -> list[Run]:
@@ -59,17 +72,19 @@ def plan_runs(
         if workload != "kill" or system == "kvmesh-router"
         if workload != DRAIN or system == "kvmesh-pd"
         if not (WORKLOADS[workload].replaces_host and "dynamo" in system)
+        if workload == SUBAGENTS or not system.endswith("-parent")
         if (workload in (DISAGGREGATED, DRAIN)) == (system in DISAGGREGATING)
     ]
 
 
-def run_all(runs: Sequence[Run], installation: Installation, trace: Path | None, out: Path) -> bool:
+def run_all(runs: Sequence[Run], installation: Installation, traces: Traces, out: Path) -> bool:
     """Measure and save the runs. Returns whether none failed. A failure does not stop other deployments."""
     groups: dict[tuple[type[Deployment], Profile, int | None], list[Run]] = {}
     for index, run in enumerate(runs):
         workload = WORKLOADS[run.workload]
+        flag, trace = traces.of(run.workload)
         lacks_trace = not (workload.concurrency or (trace and run.testbed.pace))
-        run.skipped = "it needs --pace and --trace FILE" if lacks_trace else installation.missing(run.system)
+        run.skipped = f"it needs --pace and {flag}" if lacks_trace else installation.missing(run.system)
         if run.skipped is None:
             profile = workload.profile if run.testbed.pace else Profile()
             deployment = deployment_of(run.system)
@@ -81,7 +96,7 @@ def run_all(runs: Sequence[Run], installation: Installation, trace: Path | None,
         return True
     with contextlib.closing(Client(installation, out / "client.log")) as client:
         results = [
-            _run_group(group, profile, installation, client, trace, out) for (_, profile, _), group in groups.items()
+            _run_group(group, profile, installation, client, traces, out) for (_, profile, _), group in groups.items()
         ]
     return all(results)
 
@@ -92,7 +107,7 @@ def deployment_of(system: str) -> type[Deployment]:
 
 
 def _run_group(
-    runs: list[Run], profile: Profile, installation: Installation, client: Client, trace: Path | None, out: Path
+    runs: list[Run], profile: Profile, installation: Installation, client: Client, traces: Traces, out: Path
 ) -> bool:
     """Measure and save the runs that share one deployment. Returns whether all succeeded."""
     first = runs[0]
@@ -101,7 +116,7 @@ def _run_group(
         deployment = deployment_of(first.system)(installation, profile, Path(name), out / "logs" / first.system)
         try:
             for run in map(replace, runs):
-                load = _plan(run, installation.long_model, trace, Path(name))
+                load = _plan(run, installation.long_model, traces, Path(name))
                 started_s = time.monotonic()
                 deployment.start(has_spare=WORKLOADS[run.workload].replaces_host)
                 Measurement(run, deployment, client, load).take()
@@ -119,17 +134,18 @@ def _run_group(
     return done == len(runs)
 
 
-def _plan(run: Run, model: Path, trace: Path | None, scratch: Path) -> ClientPlan | AgentReplay:
+def _plan(run: Run, model: Path, traces: Traces, scratch: Path) -> ClientPlan | AgentReplay:
     workload = WORKLOADS[run.workload]
     engines = run.testbed.engines
+    _, trace = traces.of(run.workload)
     if workload.concurrency or trace is None:
         return client_plan(workload, run.seed, run.scale, scratch, engines=engines)
 
     requests = math.ceil(workload.requests * run.scale * engines / 2)
-    replay = AgentReplay(trace, model, run.seed, requests)
-    if not replay.sessions:
+    window = (subagent_window if run.workload == SUBAGENTS else agent_window)(trace, run.seed, requests)
+    if not window.requests:
         raise RunError(f"{trace} has no request in the window of seed {run.seed}: it must last an hour")
-    return replay
+    return AgentReplay(window, model, follows_parent=run.system.endswith("-parent"))
 
 
 def _outcome(run: Run) -> str:

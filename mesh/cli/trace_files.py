@@ -1,4 +1,4 @@
-"""Reads the files of ``kvmesh replay``: traces in Mooncake's format, routers' traces, and request logs.
+"""Reads the files of ``kvmesh replay``: routers' traces, request logs, and traces in Mooncake's or WEKA's format.
 
 JSON lines are streamed, and only ids are kept of a log's texts.
 """
@@ -15,27 +15,31 @@ from typing import IO, Any, Final
 
 import msgspec
 
+from kvmesh.cli.agent_sessions import SessionReader, is_session
 from kvmesh.cli.files import STDIN
 from kvmesh.cli.request_files import ENVELOPES, copy_of_pipe, files_in, items_in, logged_in, why_no_request
 from kvmesh.prompts.gateway_logs import Logged
 from kvmesh.prompts.trace_format import VERSION_FIELD, TraceLine, is_trace_start
+from kvmesh.replay.defaults import TRACE_CHUNK_TOKENS
 from kvmesh.replay.model import TracedRequest
 from kvmesh.replay.recorded import line_of
 from kvmesh.transport.errors import SettingsError
 
 FORM: Final = (
     "a trace is JSON lines with timestamp, input_length, output_length and hash_ids, as `kvmesh router --trace` "
-    "writes them, or a request log"
+    "writes them, or a request log, or sessions in WEKA's format"
 )
 EPOCH_S: Final = (1e9, 1e10)
 """The range in which a number looks like a Unix time."""
 UNTIMED_GAP_MS: Final = 1000.0
+SESSION_GAP_MS: Final = 60_000.0
 
 CUT: Final = "incomplete lines skipped"
 NO_REQUESTS: Final = "files without requests skipped"
 NO_PROMPT: Final = "logged requests skipped, since their prompt is missing, redacted or stored by the engine"
 PARTIAL: Final = "logged requests that lack their tools or system prompt, and so count as too short"
 UNTIMED: Final = 'logged requests without a "timestamp", assumed to be one second apart (see --load)'
+SESSIONS: Final = "sessions, assumed to start a minute apart (see --load), and to pause for five minutes at most"
 
 
 class TraceFiles:
@@ -48,11 +52,12 @@ class TraceFiles:
         self.published: list[TracedRequest] = []
         """The requests in Mooncake's format."""
         self.recorded: list[TraceLine] = []
-        """The requests from routers and logs."""
+        """The requests from routers, logs and sessions."""
         self.remarks = Counter[str]()
         self._unit_ms = unit_ms
         self._ids: dict[int, int] = {}
         """One object for each id: every turn repeats those of its history."""
+        self._sessions = SessionReader(TRACE_CHUNK_TOKENS)
         self._read_paths: set[Path] = set()
 
         paths = list(paths)
@@ -66,7 +71,7 @@ class TraceFiles:
             raise SettingsError("; ".join([f"TRACE {' '.join(map(str, paths))} has no requests", *self.remarks]))
         if self.published and self.recorded:
             raise SettingsError(
-                "traces in Mooncake's format do not mix with routers' traces or logs: replay them apart"
+                "traces in Mooncake's format do not mix with routers' traces, logs or sessions: replay them apart"
             )
         self.published.sort(key=lambda request: request.timestamp)
 
@@ -76,11 +81,11 @@ class TraceFiles:
 
     def _read_folder(self, folder: Path) -> None:
         for path in files_in(folder):
-            before = self._requests
+            before = self._requests, self.remarks[SESSIONS]
             try:
                 self._read_file(path)
             except SettingsError:
-                if self._requests > before:
+                if (self._requests, self.remarks[SESSIONS]) != before:
                     raise
                 self.remarks[NO_REQUESTS] += 1
 
@@ -118,6 +123,8 @@ class TraceFiles:
         try:
             if VERSION_FIELD in fields:
                 self._add_line(msgspec.convert(item, TraceLine, strict=False))
+            elif is_session(fields):
+                self._add_session(fields)
             elif logged is not None:
                 for request in logged:
                     self._add_logged(request)
@@ -131,6 +138,14 @@ class TraceFiles:
     def _add_line(self, line: TraceLine) -> None:
         line.hash_ids = list(map(self._ids.setdefault, line.hash_ids, line.hash_ids))
         self.recorded.append(line)
+
+    def _add_session(self, fields: dict[str, Any]) -> None:
+        start_ms = self.remarks[SESSIONS] * SESSION_GAP_MS
+        self.remarks[SESSIONS] += 1
+        for conversation in self._sessions.conversations(fields):
+            for line in conversation:
+                line.timestamp += start_ms
+            self.recorded += conversation
 
     def _add_logged(self, logged: Logged) -> None:
         if logged.request is None or logged.request.get("previous_response_id"):

@@ -24,7 +24,7 @@ from aiohttp.test_utils import TestServer as StubServer
 
 from benchmarks.serving import accuracy, prediction, report, systems, testbed
 from benchmarks.serving.__main__ import main
-from benchmarks.serving.agents import AgentReplay
+from benchmarks.serving.agents import AgentReplay, Window, agent_window
 from benchmarks.serving.balancer import Balancer
 from benchmarks.serving.capacity import conversations_at_target
 from benchmarks.serving.chart import BAR_WIDTH, chart
@@ -36,7 +36,7 @@ from benchmarks.serving.processes import RunError
 from benchmarks.serving.proxy import Exchange, Proxy, parse_exchanges
 from benchmarks.serving.results import SYSTEMS, Request, Run, known_prefixes, load_runs, top_tokens
 from benchmarks.serving.rivals import LMCacheDeployment, check_routes_by_cache
-from benchmarks.serving.runner import deployment_of, plan_runs, run_all
+from benchmarks.serving.runner import Traces, deployment_of, plan_runs, run_all
 from benchmarks.serving.series import Series
 from benchmarks.serving.systems import Installation
 from benchmarks.serving.traces import Trace, chat_trace
@@ -94,10 +94,11 @@ def test_trace_replay_preserves_token_counts_and_shared_prefixes(tmp_path: Path,
     ]
     (tmp_path / "trace").write_bytes(pack("\n\n".join(map(json.dumps, rows)).encode()))
     (tmp_path / "tokenizer.json").write_text(json.dumps({"model": {"vocab": ["\u0120one", "\u0120two", "x"]}}))
-    replay = AgentReplay(tmp_path / "trace", tmp_path, 1, 300)
-    assert sorted([row.timestamp for row in rows] for rows in replay.sessions) == [[610_000], [620_000]]
-    ((session, before),) = replay.earlier.items()
-    first, second = (json.loads(replay.body(row)) for row in (before, *replay.sessions[session]))
+    window = agent_window(tmp_path / "trace", 1, 300)
+    replay = AgentReplay(window, tmp_path)
+    assert sorted([row.timestamp for row in rows] for rows in window.conversations) == [[610_000], [620_000]]
+    ((session, before),) = window.earlier.items()
+    first, second = (json.loads(replay.body(row)) for row in (before, *window.conversations[session]))
     assert (len(second["prompt"].split()), second["max_tokens"]) == (22 * 1024, 100)
     assert second["prompt"].startswith(first["prompt"])
 
@@ -121,7 +122,7 @@ def test_accuracy_compares_the_simulated_window_with_the_real_runs(tmp_path):
     assert not checked(88)["met"]
 
 
-def test_session_pauses_after_each_response_for_what_the_trace_leaves(monkeypatch):
+def test_session_pauses_after_each_response_for_what_the_trace_leaves(monkeypatch, tmp_path):
     events = []
 
     async def sleep(seconds):
@@ -130,11 +131,11 @@ def test_session_pauses_after_each_response_for_what_the_trace_leaves(monkeypatc
     async def send(*_):
         events.append("turn")
 
-    replay = AgentReplay.__new__(AgentReplay)
-    replay.start_ms = 0
-    replay.sessions = [
-        [TracedRequest(timestamp=1000 * at_s, input_length=1, output_length=100, hash_ids=[]) for at_s in (5, 15, 16)]
+    rows = [
+        TracedRequest(timestamp=1000 * at_s, input_length=1, output_length=100, hash_ids=[]) for at_s in (5, 15, 16)
     ]
+    (tmp_path / "tokenizer.json").write_text(json.dumps({"model": {"vocab": []}}))
+    replay = AgentReplay(Window(0, [rows]), tmp_path)
     monkeypatch.setattr("asyncio.sleep", sleep)
     asyncio.run(replay.run(Fields(serving=contextlib.nullcontext, send=send), print))
 
@@ -447,9 +448,9 @@ def test_kvmesh_top_goal_uses_counter_deltas_over_the_run(engine: int, met: bool
 def test_unrunnable_benchmark_is_reported_as_skipped(tmp_path: Path) -> None:
     run("mooncake", "agents").save(tmp_path)
     runs = plan_runs(["lmcache", "mooncake"], ["queue", "agents", "kill"], [1], 1.0, PACED)
-    assert run_all(runs, Installation(Path(sys.executable), tmp_path, tmp_path), None, tmp_path)
+    assert run_all(runs, Installation(Path(sys.executable), tmp_path, tmp_path), Traces(), tmp_path)
     assert [saved.skipped for saved in load_runs(tmp_path)] == [
-        "it needs --pace and --trace FILE",
+        "it needs --pace and --trace",
         None,  # a measurement is not overwritten
         "lmcache is not installed: make bench-serving",
         "mooncake is not installed: make bench-serving",
