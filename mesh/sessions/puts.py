@@ -78,6 +78,7 @@ class SessionPuts:
                 stored += 1
 
         self._store.touch_piece(keys)
+        self._held.on_put()
         return stored
 
     def abandon(self, request: protocol.AbandonRequest) -> None:

@@ -126,6 +126,7 @@ def test_probe_that_a_fetch_gets_in_the_way_of_lowers_no_bandwidth(holders):
     async def main():
         async with probing_reader(50, peers([50, 50])) as reader:
             await asyncio.sleep(100)
+            reader.links.prompt("a")  # an idle cluster repeats no probe
             async with asyncio.timeout(600):
                 while len(reader.links.busy_sources) != holders:
                     await reader.links.wait_for_read()
