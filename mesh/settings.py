@@ -47,6 +47,8 @@ TRACE_BYTES_DEFAULT = 1 << 30
 USER_RUNTIME_DIRS = Path("/run/user")
 TEMPORARY_DIR = Path("/tmp")  # noqa: S108 - the agent makes its directory 0700, and checks its owner
 NAME = r"[A-Za-z0-9][A-Za-z0-9._-]*"
+ZONE_CHARS_MAX = 63
+"""As in the value of a Kubernetes label."""
 OWN_PORT = "the listening port"
 MEMBERSHIPS = ("gossip", "static")
 PROFILES = ("lan", "wan", "local", "memberlist-lan")
@@ -298,6 +300,10 @@ class AgentSettings(NodeSettings):
     quota_by: str = QUOTA_GROUPS[0]
     has_ephemeral_disks: bool = False
     """The agent's disks go away with its host, so it drains to its peers when it stops."""
+    zone: str = ""
+    """See `kvmesh.zones`. Empty: the agent shares with all zones."""
+    crosses_zones: bool = False
+    """The agent shares with all zones, although it has one."""
 
     def __post_init__(self) -> None:
         # Zero-argument super() fails here, because `dataclass(slots=True)` replaces the class with a new one.
@@ -318,6 +324,12 @@ class AgentSettings(NodeSettings):
         _check_disks([parse_disk(disk)[0] for disk in self.disks], are_ephemeral=self.has_ephemeral_disks)
         if self.is_cache_node and (self.engines or self.engine_events):
             raise SettingsError("--cache-node is for a host without engines: drop it, or --engine and --engine-events")
+
+        if self.zone and not (re.fullmatch(NAME, self.zone) and len(self.zone) <= ZONE_CHARS_MAX):
+            raise SettingsError(
+                f"--zone {self.zone[:100]!r}: use up to {ZONE_CHARS_MAX} letters, digits, dots, dashes and "
+                "underscores, as in us-east-1a"
+            )
 
         _one_of("--quota-by", self.quota_by, QUOTA_GROUPS)
         _one_of("--disk-write", self.disk_write, DISK_WRITES)

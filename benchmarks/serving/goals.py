@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from benchmarks.serving.capacity import TARGET_MS, conversations_at_target
 from benchmarks.serving.results import DISAGGREGATING, SYSTEMS, Row
-from benchmarks.serving.workloads import AGENT_LOADS, DISAGGREGATED, DRAIN, SUBAGENTS
+from benchmarks.serving.workloads import AGENT_LOADS, DISAGGREGATED, DRAIN, SUBAGENTS, ZONES
 from benchmarks.support.figures import Figure
 
 ROUND_ROBIN = "kvmesh"
@@ -33,7 +33,7 @@ MEASURES = {
 }
 COUNTS = (
     "cached_percent", "computed_tokens", "ideal_computed_tokens", "later_computed_tokens", "failed",
-    "killed_node_percent",
+    "killed_node_percent", "crossed_bytes",
 )  # fmt: skip
 """The result fields that count tokens or requests. Unlike timings, they stay valid if the run saturated the CPU."""
 
@@ -61,6 +61,7 @@ GOALS = (
     Goal("agents-tight", "computed_tokens", ROUTER, RIVALS, 0.8),
     Goal("agents-tight", "ttft_mean_ms", ROUTER, RIVALS, 0.8),
     Goal("agents-replace", "ttft_p90_ms", ROUTER, RIVALS, 0.6),
+    Goal(ZONES, "ttft_mean_ms", ROUTER, ["offload-sticky"], 0.9),
     Goal(SUBAGENTS, "ttft_mean_ms", ROUTER, RIVALS, 0.6),
     Goal(SUBAGENTS, "ttft_p90_ms", ROUTER, RIVALS, 0.5),
     Goal(SUBAGENTS, "ttft_p50_ms", ROUTER, RIVALS, 0.9),
@@ -161,6 +162,8 @@ def _goals(rows: Sequence[Row], workload: str) -> Iterator[Figure]:
         yield _disk_against_unbounded(results)
     if workload == "agents-replace":
         yield results.alone("failed requests", ROUTER, "failed", "lost", goal=0)
+    if workload == ZONES:
+        yield results.alone("chunks between zones", ROUTER, "crossed_bytes", "bytes", goal=0)
     if workload == "kill":
         yield results.alone("failed requests", ROUTER, "failed", "lost", goal=0)
         yield results.alone("its engine's share of later requests", ROUTER, "killed_node_percent", "%", goal=25)

@@ -48,6 +48,12 @@ class Profile(NamedTuple):
 
     They also stream only the first and the last token of a response, since streaming all would saturate two CPU cores.
     """
+    zone_hosts: int = 0
+    """If not 0, the hosts are in zones of this many. The links are equally fast, and only kvmesh is told of them."""
+
+    def zone_of(self, node: int) -> str:
+        """The zone of a host; empty without zones."""
+        return f"zone{node // self.zone_hosts}" if self.zone_hosts else ""
 
 
 class Pace(NamedTuple):

@@ -32,6 +32,9 @@ agent:
     resource: rdma/hca # as the device plugin names the NICs
     count: 1
     devices: "" # --nixl-devices
+  # Keep chunks within each agent's zone, since clouds bill traffic between zones. The zone is the pod's label
+  # topology.kubernetes.io/zone, which Kubernetes 1.35 and later copy from its node.
+  zoneFromTopology: false
   hostNetwork: false # for RoCE without a secondary network
   seLinuxOptions: {} # {type: spc_t} where SELinux is enforcing: a hostPath is not relabelled. Engines need it, too
   cpu: "2"

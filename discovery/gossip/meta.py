@@ -41,7 +41,18 @@ FOREIGN_ROLE: Final = "serf"
 """The role shown for a non-kvmesh member whose own role tag is missing, unprintable, or one of kvmesh's roles."""
 _TAGS_MAGIC: Final = 255
 _RESERVED_TAGS: Final = frozenset({"role", "kvmesh", "mesh_port", "epoch", "key", "moves"})
-_FACTS_FIRST: Final = ("disks", "cache", "host", "version", "gpus", "cpus", "memory_bytes", "boot")
+_FACTS_FIRST: Final = (
+    "zone",
+    "cross_zones",
+    "disks",
+    "cache",
+    "host",
+    "version",
+    "gpus",
+    "cpus",
+    "memory_bytes",
+    "boot",
+)
 _VERSION_MAX: Final = 255
 _ROLE_CHARS_MAX: Final = 64
 _NUMBER: Final = re.compile(r"0|[1-9][0-9]{0,19}")

@@ -139,6 +139,10 @@ class ChunkIndex:
         copies = self.buckets[key[0]].get(key)
         return 0 if copies is None else copies.ram & self._nodes
 
+    def memory_mask_among(self, key: bytes, counts: Callable[[str], bool]) -> int:
+        """`memory_mask` of the nodes for whose names `counts` holds."""
+        return sum(bit for bit in _bits(self.memory_mask(key)) if counts(self._names[bit]))
+
     def departure(self, key: bytes) -> Departure | None:
         """Where, when and why the chunk `key` lost its last fetchable (RAM or disk) copy; None if unknown."""
         copies = self.buckets[key[0]].get(key)

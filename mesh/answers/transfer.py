@@ -115,7 +115,7 @@ def _wait_for_index(agent: ClusterClient, chains: Chains) -> None:
 def _start_prefetch(agent: ClusterClient, chains: Chains) -> None:
     for space, keys in chains:
         chain = (namespace_to_json(space), pack_keys(keys), AttentionWindow())
-        ask(agent, queries.PrefetchSetQuery([chain], SLOW_TOKENS_PER_S))
+        ask(agent, queries.PrefetchSetQuery([chain], SLOW_TOKENS_PER_S, crosses_zones=True))
 
 
 def _held(agent: ClusterClient, chains: Chains) -> set[bytes]:

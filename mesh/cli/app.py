@@ -33,7 +33,7 @@ AGENT_FLAG_GROUPS = {
     "Cache": "disk disk_write ephemeral_disks cache_node quota quota_by keep_share huge_pages shutdown_s",
     "Engines": "socket socket_group engine_events engine_space",
     "Network": "mesh_port gossip_port http_port http_loopback advertise advertise_mesh_port insecure",
-    "Transfers": "transports bulk nixl_plugin nixl_devices nixl_rails",
+    "Transfers": "zone cross_zones transports bulk nixl_plugin nixl_devices nixl_rails",
     "Discovery": "membership profile label state_dir map_entries",
 }
 

@@ -15,6 +15,7 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.problems.state import NO_STATS, ClusterState, problem
 from kvmesh.protocol.engine_report import PRIVATE, REFUSAL, START_S, LoadTerms
+from kvmesh.protocol.reasons import Reason
 from kvmesh.protocol.responses.problems import Problem
 from kvmesh.routing.node_load import NodeLoad, common_slowdown
 from kvmesh.transport.errors import NamespaceError
@@ -24,6 +25,8 @@ LONG_PROMPT_TOKENS: Final = 131_072
 """A link is judged by a prompt of this length, since later tokens take longer to prefill."""
 FAR_SLOWER_FACTOR: Final = 2.0
 """A slow path alerts if a quarter of the cluster's paths are this many times faster. Otherwise it is advice."""
+ZONE_MISS_SHARE_MIN: Final = 0.05
+"""Fewer misses are usual even with a router: each zone prefills a shared prefix once."""
 UNSAVED_REQUESTS_MIN: Final = 8
 NAMED_REQUESTS_MIN: Final = 8
 UNSAVED_CHUNKS_MIN: Final = 16
@@ -213,6 +216,19 @@ def _link_rates(state: ClusterState, node: str) -> dict[str, float]:
     return rates
 
 
+def _lost_to_zones(state: ClusterState) -> Iterator[Problem]:
+    """Zones are intended, so this is advice."""
+    missed = {node: stats.gets.missed_chunks for node, stats in state.stats.items()}
+    lost = {node: chunks for node, by_reason in missed.items() if (chunks := by_reason.get(Reason.OTHER_ZONE, 0)) > 0}
+    share = sum(lost.values()) / max(sum(sum(by_reason.values()) for by_reason in missed.values()), 1)
+
+    if share >= ZONE_MISS_SHARE_MIN:
+        chunks_text = counted(sum(lost.values()), "chunk")
+        evidence = f"{chunks_text} cached in another zone had to be prefilled: {share:.0%} of the cluster's misses"
+        remedy = "send requests through kvmesh router; if traffic between zones is free, set --cross-zones"
+        yield problem("lost_to_zones", lost, evidence, remedy, alerts=False)
+
+
 def _unsaved(state: ClusterState) -> Iterator[Problem]:
     for node, stats in state.stats.items():
         missed = sum(stats.gets.missed_chunks.values())
@@ -229,4 +245,12 @@ def _only_producers(state: ClusterState) -> Iterator[Problem]:
             yield problem("nothing_loaded", {replica.node for replica in replicas}, evidence, "set kv_role to kv_both")
 
 
-RULES: Final = (_differing_engines, _differing_tp_sizes, _differing_names, _slow_links, _unsaved, _only_producers)
+RULES: Final = (
+    _differing_engines,
+    _differing_tp_sizes,
+    _differing_names,
+    _slow_links,
+    _lost_to_zones,
+    _unsaved,
+    _only_producers,
+)

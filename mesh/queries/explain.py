@@ -94,7 +94,7 @@ class Explainer:
         reasons: Sequence[MissedChunks],
     ) -> list[ExplainedChunk]:
         cost = prefill or PrefillCost(parameters.DEFAULT.prefill_tokens_per_s)
-        runs = self._discovery.map.runs if self._local is None else self._local.directory.runs
+        runs = self._discovery.map.runs if self._local is None else self._local.directory.holders
 
         chunks: list[ExplainedChunk] = []
         for index, key in enumerate(keys):

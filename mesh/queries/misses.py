@@ -23,6 +23,7 @@ from kvmesh.keys.descriptions import describe, description_fields, differing_fie
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.reasons import Reason
 from kvmesh.protocol.responses.explain import MissedChunks
+from kvmesh.zones import Zones
 
 SPACES_FRESH_S: Final = 1.0
 """How long the table of held namespaces is cached, since each new prompt needs it."""
@@ -77,6 +78,7 @@ class MissReasons:
         self._named = named or (lambda _key: None)
         self._discovery = discovery
         self._map = discovery.map
+        self._zones = Zones(discovery)
         self._spaces: list[dict[str, Any]] = []
         """The fields of the held namespaces, without salts."""
         self._spaces_until_s = 0.0
@@ -159,9 +161,13 @@ class MissReasons:
         holders = [run.node for run in self._map.runs([key], exclude={self._discovery.identity.name})]
         if not holders:
             return departed
-        if any(self._discovery.reach(name) for name in holders):
+
+        sources = [name for name in holders if self._zones.is_source(name)]
+        if not sources:
+            return Miss(Reason.OTHER_ZONE, node=min(holders))
+        if any(self._discovery.reach(name) for name in sources):
             return Miss(Reason.NO_ROOM)  # a holder is reachable, but this node has too many fetches running
-        return Miss(Reason.HOLDER_GONE, node=holders[0])
+        return Miss(Reason.HOLDER_GONE, node=sources[0])
 
     def _losses(self, keys: Sequence[bytes], start: int) -> list[Miss | None]:
         """How the last copy of each chunk from `start` on was lost.

@@ -16,6 +16,7 @@ from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.prompt_router import PromptRouter
 from kvmesh.routing.score import Cost
+from kvmesh.zones import are_apart
 
 WAIT_S_MIN: Final = 10.0
 USUAL_WAIT_S_MAX: Final = 60.0
@@ -71,7 +72,10 @@ class PrefillChooser:
         excluded: Collection[Engine],
         own_prefill_s: float,
     ) -> Prefill | NoPrefill:
-        """Choose the prefill engine for `decoder`, whose own prefill would take `own_prefill_s`."""
+        """Choose the prefill engine for `decoder`, whose own prefill would take `own_prefill_s`.
+
+        One in another zone is chosen only if none in the decoder's is available and has a short enough queue.
+        """
         if decoder.shares_nothing:
             return NoPrefill("the engine's connector shares nothing")
 
@@ -96,7 +100,18 @@ class PrefillChooser:
             return NoPrefill("the prefill engines have other weights or settings, or have not reported them")
 
         queue_s_max = min(max(QUEUE_S_MAX, own_prefill_s), PREFILL_WAIT_S_MAX / 2, self._max_wait_s)
-        compared, options = Candidates(pool, self._routes, model, engines).options(prompt_for)
+        zone = self._routes.zone_of(decoder.node)
+        near = [engine for engine in engines if not are_apart(zone, self._routes.zone_of(engine.node))]
+        if 0 < len(near) < len(engines):
+            prefill = self._best_of(near, model, prompt_for, queue_s_max)
+            if isinstance(prefill, Prefill):
+                return prefill
+        return self._best_of(engines, model, prompt_for, queue_s_max)
+
+    def _best_of(
+        self, engines: list[Engine], model: str, prompt_for: Callable[[NodeLoad], ChunkedPrompt], queue_s_max: float
+    ) -> Prefill | NoPrefill:
+        compared, options = Candidates(self._engines, self._routes, model, engines).options(prompt_for)
         choice = self._routes.weigh(options, time.monotonic(), max_wait_s=queue_s_max)
 
         prompt = options[choice.index].prompt
@@ -107,7 +122,7 @@ class PrefillChooser:
 
         wait_s = round(min(_wait_s(best), PREFILL_WAIT_S_MAX), 1)
         expected = Handover(min(prompt.space.shard[1], CHAINS_MAX), node=best.node, wait_s=wait_s, id=new_handover_id())
-        return Prefill(compared[choice.index], expected, prompt, best, self._routes.cached_tokens(prompt))
+        return Prefill(compared[choice.index], expected, prompt, best, self._routes.cached_tokens(prompt, best.node))
 
 
 def _wait_s(cost: Cost) -> float:

@@ -8,7 +8,7 @@ No I/O.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvmesh.discovery import ClusterMap, Run
@@ -17,19 +17,26 @@ PIECES_MAX: Final = 8
 """The maximum number of contiguous pieces of a prompt to look up. Each costs one search in the cluster index."""
 
 
-def holders_of(cluster: ClusterMap, keys: Sequence[bytes], *, in_gpu: bool = False) -> list[Run]:
+def holders_of(
+    cluster: ClusterMap, keys: Sequence[bytes], *, in_gpu: bool = False, counts: Callable[[str], bool] | None = None
+) -> list[Run]:
     """For each node, the chunks that it holds of the longest prefix cached anywhere in the cluster.
 
     A node's pieces are merged into one run that starts at the first chunk, so a gap costs as much as a missing suffix
-    of the same length. `in_gpu`: see `ClusterMap.runs`.
+    of the same length. `in_gpu`: see `ClusterMap.runs`. `counts`: whether to consider the node of this name.
     """
-    runs = cluster.runs(keys, in_gpu=in_gpu)
+
+    def runs_from(start: int) -> list[Run]:
+        found = cluster.runs(keys, start=start, in_gpu=in_gpu)
+        return found if counts is None else [run for run in found if counts(run.node)]
+
+    runs = runs_from(0)
     end = _longest(runs)
 
     for _ in range(PIECES_MAX - 1):
         if not 0 < end < len(keys):
             break
-        later = cluster.runs(keys, start=end, in_gpu=in_gpu)
+        later = runs_from(end)
         if not later:
             break
 

@@ -8,6 +8,7 @@ stand in for values that were not measured. No I/O, no clock; the random source 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from math import inf
 from random import Random
 from statistics import fmean
@@ -23,6 +24,7 @@ from kvmesh.routing.node_selector import NodeSelector
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.score import Candidate, Cost
+from kvmesh.zones import Zones
 
 
 class AssumedLoad(NodeLoad):
@@ -59,12 +61,17 @@ class PromptRouter:
     """Chooses engines. It has no state of its own: the caller adds the request to the account of the chosen engine."""
 
     def __init__(
-        self, cluster: ClusterMap, parameters: RoutingParameters = DEFAULT, random: Random | None = None
+        self,
+        cluster: ClusterMap,
+        parameters: RoutingParameters = DEFAULT,
+        random: Random | None = None,
+        zones: Zones | None = None,
     ) -> None:
         self.parameters = parameters
         self.random = random or Random()  # noqa: S311 - only used to break ties
         self.selector = NodeSelector(self.random, parameters)
         self._map = cluster
+        self._zones = zones
 
     def weigh(
         self,
@@ -103,13 +110,18 @@ class PromptRouter:
         preferred = max(on_node, key=lambda index: rendezvous_rank(conversation, options[index].engine))
         return Choice(preferred, costs)
 
-    def runs(self, prompt: ChunkedPrompt) -> Sequence[Run]:
-        """The nodes from which others can read chunks of a prompt: see `holders_of`."""
-        return holders_of(self._map, prompt.keys)
+    def zone_of(self, node: str) -> str:
+        """See `Zones.of`."""
+        return "" if self._zones is None else self._zones.of(node)
 
-    def cached_tokens(self, prompt: ChunkedPrompt) -> int:
-        """The longest prefix of a prompt that an agent has."""
-        return max((run.run_chunks for run in self.runs(prompt)), default=0) * prompt.chunk_tokens
+    def runs(self, prompt: ChunkedPrompt, zone: str = "", *, in_gpu: bool = False) -> Sequence[Run]:
+        """The nodes from which those of `zone` can read chunks of a prompt: see `holders_of`."""
+        counts = partial(self._zones.may_fetch, zone) if zone and self._zones else None
+        return holders_of(self._map, prompt.keys, in_gpu=in_gpu, counts=counts)
+
+    def cached_tokens(self, prompt: ChunkedPrompt, node: str) -> int:
+        """The longest prefix of a prompt that `node` has or can fetch."""
+        return max((run.run_chunks for run in self.runs(prompt, self.zone_of(node))), default=0) * prompt.chunk_tokens
 
     def uncached_tokens(self, option: Option, cost: Cost) -> int:
         """The number of prompt tokens that neither an agent nor the engine has cached.
@@ -120,7 +132,7 @@ class PromptRouter:
         held_chunks = cost.held_chunks
         if 0 < held_chunks <= len(prompt.keys) and option.account.awaits(bytes(prompt.keys[held_chunks - 1])):
             held_chunks -= cost.assumed_chunks
-        return prompt.tokens - max(held_chunks * prompt.chunk_tokens, self.cached_tokens(prompt))
+        return prompt.tokens - max(held_chunks * prompt.chunk_tokens, self.cached_tokens(prompt, cost.node))
 
     def _slack_tokens(self, home: Home, at_home: Cost, costs: Sequence[Cost]) -> float:
         """By how much another engine must be better for a conversation to leave its home."""
@@ -146,23 +158,24 @@ class PromptRouter:
         return candidates
 
     def _all_costs(self, options: Sequence[Option], candidates: Sequence[Candidate], home: Home | None) -> list[Cost]:
-        """The cost of each option. Chunk keys differ by namespace, so engines are costed in groups by namespace."""
+        """The cost of each option. Keys differ by namespace and holders by zone, so engines are costed in groups."""
         is_memory_short = fmean(option.load.evicted_share for option in options) > self.parameters.evicted_share_max
 
-        by_namespace: dict[int, list[int]] = {}
+        groups: dict[tuple[int, str], list[int]] = {}
         for index, option in enumerate(options):
-            by_namespace.setdefault(id(option.prompt), []).append(index)
+            groups.setdefault((id(option.prompt), self.zone_of(option.engine.node)), []).append(index)
 
         by_index: dict[int, Cost] = {}
-        for indexes in by_namespace.values():
+        for (_, zone), indexes in groups.items():
             group = [(options[index], candidates[index]) for index in indexes]
-            by_index.update(zip(indexes, self._costs(group, home, is_memory_short=is_memory_short), strict=True))
+            costs = self._costs(group, zone, home, is_memory_short=is_memory_short)
+            by_index.update(zip(indexes, costs, strict=True))
         return [by_index[index] for index in range(len(options))]
 
     def _costs(
-        self, group: Sequence[tuple[Option, Candidate]], home: Home | None, *, is_memory_short: bool
+        self, group: Sequence[tuple[Option, Candidate]], zone: str, home: Home | None, *, is_memory_short: bool
     ) -> list[Cost]:
-        """The costs on the engines of one namespace."""
+        """The costs on the engines of one namespace and zone."""
         first, _ = group[0]
         prompt = first.prompt
         runs = self.runs(prompt) if first.runs is None else first.runs
@@ -178,7 +191,9 @@ class PromptRouter:
                 if candidate.gpu_chunks is not None and (home.is_guess or home.unkeyed_chunks(prompt)):
                     candidate.gpu_chunks = max(candidate.gpu_chunks, home.served_tokens // prompt.chunk_tokens)
 
-        in_gpu = holders_of(self._map, prompt.keys, in_gpu=True)
+        if zone:
+            runs = self.runs(prompt, zone)
+        in_gpu = self.runs(prompt, zone, in_gpu=True)
         candidates = [candidate for _, candidate in group]
         return self.selector.costs(prompt, candidates, runs, in_gpu=in_gpu, is_memory_short=is_memory_short)
 

@@ -122,7 +122,7 @@ def remember_prompt(context: AgentContext, engine: ProcessId, report: PromptRepo
 def _blame_handover(misses: Sequence[Miss]) -> None:
     """Give the chunks that a prefill engine should have handed over the reason `HANDOVER_FAILED`."""
     for miss in misses:
-        if miss.reason in (Reason.ABSENT, Reason.LATE, Reason.HOLDER_GONE, Reason.OTHER_NAMESPACE):
+        if miss.reason in (Reason.ABSENT, Reason.LATE, Reason.HOLDER_GONE, Reason.OTHER_NAMESPACE, Reason.OTHER_ZONE):
             miss.reason = Reason.HANDOVER_FAILED
 
 

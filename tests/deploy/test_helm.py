@@ -101,6 +101,17 @@ def test_each_workload_applies_scheduling_label_and_annotation_values(role):
     assert all(standard.items() <= manifest["metadata"]["labels"].items() for manifest in found.values())
 
 
+@pytest.mark.parametrize("values", [{}, {"zoneFromTopology": True}], ids=["defaults", "with zones"])
+def test_agents_and_cache_nodes_get_a_zone_only_if_asked(values):
+    found = rendered({"agent": values, "cacheNode": {"enabled": True}})
+    label = {"fieldRef": {"fieldPath": "metadata.labels['topology.kubernetes.io/zone']"}}
+
+    for name in ("kvmesh-agent", "kvmesh-cache"):
+        (container,) = found["DaemonSet", name]["spec"]["template"]["spec"]["containers"]
+        zones = [variable["valueFrom"] for variable in container["env"] if variable["name"] == "KVMESH_ZONE"]
+        assert zones == [label] * len(values)
+
+
 def test_disruption_budgets_and_network_policy_select_the_right_pods():
     found = rendered(EVERYTHING | {"agent": {"updateStrategy": {"type": "OnDelete"}}})
     assert found["DaemonSet", "kvmesh-agent"]["spec"]["updateStrategy"] == {"type": "OnDelete"}

@@ -153,6 +153,10 @@ spec:
             - {name: KVMESH_NAME, value: "$(NODE_NAME)-cache"}
             {{- end }}
             {{- end }}
+            {{- if $agent.zoneFromTopology }}
+            - name: KVMESH_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            {{- end }}
             {{- include "kvmesh.items" .Values.agent.extraEnv | indent 12 }}
           ports: [{name: http, containerPort: 7952}]
           {{- include "kvmesh.probes" . | nindent 10 }}

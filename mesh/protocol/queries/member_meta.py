@@ -11,6 +11,10 @@ CACHE_META: Final = "cache"
 """The metadata key for a cache node's capacity in bytes (memory plus disks). Only cache nodes accept `SpillQuery`."""
 QUOTAS_META: Final = "quotas"
 """The metadata key under which an agent with ``--quota`` advertises a digest of its tenant quotas."""
+ZONE_META: Final = "zone"
+"""The metadata key of an agent's ``--zone``."""
+CROSS_ZONES_META: Final = "cross_zones"
+"""The metadata key that an agent with ``--cross-zones`` has."""
 
 
 def cache_bytes_of(meta: Mapping[str, str]) -> int:

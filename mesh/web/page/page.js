@@ -14,6 +14,7 @@ const REASONS = {
   absent: "Not stored on any node.",
   evicted: "Evicted to free space: add memory.",
   other_namespace: "Stored with another dtype, revision …",
+  other_zone: "Stored only in another zone.",
   holder_gone: "The peer that held them is down or unreachable.",
   slower_than_computing: "Fetching would be slower than prefill.",
   deadline: "Not received before the deadline.",

@@ -25,7 +25,7 @@ def reasons(forgotten: range) -> list[tuple[Reason, int]]:
     table.admit(kept, SPACE, SIZE, TIER_BITS["ram"])
     table.synced = True
     table.evict(kept)
-    discovery = SimpleNamespace(map=cluster, identity=SimpleNamespace(name="b"), journal=None)
+    discovery = SimpleNamespace(map=cluster, identity=SimpleNamespace(name="b", meta={}), journal=None)
     return [(miss.reason, miss.chunks) for miss in MissReasons(discovery).find(CHAIN, 0, Reason.ABSENT, SPACE)]
 
 
@@ -58,6 +58,6 @@ def test_evicted_conversations_count_as_evicted_for_most_of_an_hour_in_the_usual
     for _ in range(50):
         evict_new(chunks_a_minute)
 
-    finder = MissReasons(SimpleNamespace(map=cluster, identity=SimpleNamespace(name="b"), journal=None))
+    finder = MissReasons(SimpleNamespace(map=cluster, identity=SimpleNamespace(name="b", meta={}), journal=None))
     misses = [miss for keys in conversations for miss in finder.find(keys, 0, Reason.ABSENT, SPACE)]
     assert sum(miss.chunks for miss in misses if miss.reason is Reason.EVICTED) >= 0.9 * 20 * 390

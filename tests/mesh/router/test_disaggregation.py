@@ -32,10 +32,15 @@ PATH = "/v1/completions"
 PARAMS = "kv_transfer_params"
 
 
-def load(role, url, space=SPACE):
+def load(role, url, space=SPACE, queue_tokens=0):
     engines = EngineLoads((url,))
     engines.tell(
-        ProcessId(1, "id"), 0.0, queue_tokens=0, rate=1000.0, serves={"m": namespace_to_json(space).decode()}, role=role
+        ProcessId(1, "id"),
+        0.0,
+        queue_tokens=queue_tokens,
+        rate=1000.0,
+        serves={"m": namespace_to_json(space).decode()},
+        role=role,
     )
     return engines.load(0.0, {})
 

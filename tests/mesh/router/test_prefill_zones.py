@@ -1,0 +1,53 @@
+"""The choice of a prefill engine among zones. A node's zone is the first letter of its name."""
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.packing import TIER_BITS
+from kvmesh.router.decision import EngineSelector
+from kvmesh.router.pool import EnginePool
+from kvmesh.router.statistics import Statistics
+from kvmesh.routing.prompt import InferenceRequest
+from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.zones import Zones
+from tests.mesh.router.test_disaggregation import load
+from tests.support.chunks import SPACE
+
+TOKENS = list(range(8192))
+
+
+def prefill_node(queue_tokens, holder=None):
+    """The node that prefills for the decoder in zone a. The engines prefill 1,000 tokens/s."""
+    cluster = ClusterMap(random=Random(1))
+    if holder:
+        cluster.open(holder).admit(SPACE.chain(TOKENS), bytes(16), SPACE.chunk_bytes, TIER_BITS["ram"])
+    discovery = SimpleNamespace(
+        identity=SimpleNamespace(name="router", meta={}),
+        member=lambda name: SimpleNamespace(meta={"zone": name[0]}),
+    )
+
+    loads = {"a-decode": load("decode", "http://a-decode")}
+    for node, queued in queue_tokens.items():
+        loads[node] = load("prefill", f"http://{node}", queue_tokens=queued)
+    pool = EnginePool(None, ())
+    pool.update_from_agents(loads)
+
+    selector = EngineSelector(pool, PromptRouter(cluster, zones=Zones(discovery)), lambda *_: None, Statistics())
+    decision = selector.select(InferenceRequest("m", tokens=TOKENS, may_disaggregate=True), (), disaggregates=True)
+    return decision.prefill and decision.prefill.engine.node
+
+
+@pytest.mark.parametrize(
+    ("queue_tokens", "chosen"),
+    [({"a1": 10_000, "b1": 0}, "a1"), ({"a1": 100_000, "b1": 0}, "b1"), ({"b1": 0}, "b1")],
+    ids=["its zone has a queue", "its zone has too long a queue", "its zone has no prefill engine"],
+)
+def test_prefill_crosses_only_if_the_zone_of_the_decoder_has_no_place(queue_tokens, chosen):
+    assert prefill_node(queue_tokens) == chosen
+
+
+def test_prompt_that_only_another_zone_has_is_not_left_to_the_decoder():
+    assert (prefill_node({"a1": 0, "b1": 0}, "a1"), prefill_node({"a1": 0, "b1": 0}, "b1")) == (None, "a1")
