@@ -93,6 +93,8 @@ class Results:
             return str(why)
         if field not in COUNTS and any(row["is_saturated"] for row in rows):
             return f"the cores were saturated with {system}"
+        if any(row[field] is None for row in rows):
+            return f"{system} has not reported it"
         return fmean(row[field] for row in rows)
 
     def extremes(self, system: str, field: str) -> tuple[float, float]:

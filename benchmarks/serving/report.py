@@ -44,6 +44,10 @@ TURN_HEADINGS = (
     "A whole turn, from the request to its last token, in ms",
     TURN_LAYOUT.format("system", "mean", "p50", "p90"),
 )
+LEAST_HEADINGS = (
+    "The least TTFT, in ms: only new tokens are prefilled, each on an idle GPU",
+    TURN_LAYOUT.format("system", "mean", "p50", "p90"),
+)
 TOKENS_LAYOUT = "{:<17} {:>13} {:>10} {:>10} {:>10}"
 TOKENS_HEADINGS = (
     "Computed prompt tokens: in the run, with an unbounded cache, in kvmesh replay",
@@ -68,6 +72,7 @@ def text(report: Mapping[str, Any]) -> str:
     lines = [_wrap(report["testbed"], 0)]
     lines += _table(HEADINGS, rows, _run_text)
     lines += _table(TURN_HEADINGS, measured, _turn_text)
+    lines += _table(LEAST_HEADINGS, [row for row in measured if row.get("least_ttft_ms")], _least_text)
     lines += _table(TOKENS_HEADINGS, [row for row in measured if row["conversations"]], _tokens_text)
     lines += _table(COST_HEADINGS, measured, _cost_text)
     lines += _table(PART_HEADINGS, [row for row in measured if row["median_parts_ms"]], _parts_text)
@@ -94,6 +99,10 @@ def _table(headings: Sequence[str], rows: Sequence[Row], row_text: Callable[[Row
 
 def _turn_text(row: Row) -> str:
     return TURN_LAYOUT.format(row["system"], *(f"{row[field]:.0f}" for field in TURN_FIELDS))
+
+
+def _least_text(row: Row) -> str:
+    return TURN_LAYOUT.format(row["system"], *(f"{least:.0f}" for least in row["least_ttft_ms"].values()))
 
 
 def _tokens_text(row: Row) -> str:

@@ -476,6 +476,15 @@ def test_from_option_builds_report_from_saved_runs(tmp_path: Path, capsys: pytes
     assert set(document["figures"][0]) == set(Figure("", None, "").document())
 
 
+def test_least_ttft_is_the_prefill_of_the_new_tokens():
+    cold = Request("n0", 0.0, [60.0], 100_000)
+    repeated = Request("n0", 0.0, [60.0], 100_000, ideal_tokens=99_999)
+
+    least_ms = run("none", "subagents", requests=[cold, repeated], testbed=PACED).summary()["least_ttft_ms"]
+
+    assert least_ms["mean"] == pytest.approx(20_000 / 2 + 20, abs=1)
+
+
 def test_chart_has_the_mean_and_the_range_of_the_seeds() -> None:
     runs = [
         replace(run(system, "agents", requests=[Request("n0", 0.0, [ttft_s], 1000)]), seed=seed)
