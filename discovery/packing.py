@@ -108,11 +108,6 @@ def unpack(packed: PackedEntries, kinds: frozenset[int]) -> tuple[list[EntryHead
     return headers, index.tolist(), keys
 
 
-def namespace_ids(packed: PackedEntries) -> list[bytes]:
-    """The namespace of each header."""
-    return [fields[2] for fields in _HEADER.iter_unpack(packed.headers)]
-
-
 _TIERS_ALLOWED: Final[dict[int, Container[int]]] = {
     ADMIT: TIER_BITS.values(),
     EVICT: TIER_BITS.values(),

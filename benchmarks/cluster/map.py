@@ -26,9 +26,11 @@ from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
 from kvmesh.discovery.membership import HeadReceived
 from kvmesh.discovery.messages import Entries, EntriesRequest, Identity, decode_answer
+from kvmesh.node.journal_writer import JournalWriter
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.queries.query_handler import QueryHandler
+from kvmesh.store.chunk import Chunk
 from kvmesh.transport import Transport, codec, open_zmq
 
 NODES = 64
@@ -40,6 +42,11 @@ SAMPLE = 2_000
 """The number of prompts looked up in each timed round."""
 AT_ONCE = 32
 JOURNAL_ENTRIES = 50_000
+DISK_ENTRIES = 96_000
+"""More than a journal's ring holds, so that a follower needs a snapshot."""
+USER_CHUNKS = 640
+"""A host's chunks of one salt, with 100,000 users on 64 hosts."""
+SHARDS = 8
 SPACE = b"s" * 16
 SIZE = 1 << 20
 RAM = 2
@@ -174,6 +181,52 @@ def journals(rounds: int) -> list[Figure]:
     return [Figure("journal entries applied by a follower", JOURNAL_ENTRIES / seconds, "entries/s", goal=200_000)]
 
 
+def salts(rounds: int) -> list[Figure]:
+    """The time in which a joining node reads a host's index, and the host serves it, with a salt for each user."""
+    salted = _disk_journal(has_salts=True)
+    plain = _disk_journal(has_salts=False)
+    return [
+        timed(
+            f"reading an index of {DISK_ENTRIES:,} chunks with {DISK_ENTRIES // USER_CHUNKS} salts",
+            lambda: _read_index(salted),
+            "without salts",
+            lambda: _read_index(plain),
+            goal_ratio=0.5,
+            rounds=rounds,
+        )
+    ]
+
+
+def _disk_journal(*, has_salts: bool) -> Journal:
+    """The journal of an agent that has opened a full disk."""
+    bases = [os.urandom(16) for _ in range(SHARDS)]
+    base_of = {}
+    chunks = []
+    for base in bases * (DISK_ENTRIES // USER_CHUNKS):
+        space_id = os.urandom(16) if has_salts else base
+        base_of[space_id] = base
+        chunks += [Chunk(os.urandom(32), space_id, 0, SIZE) for _ in range(USER_CHUNKS // SHARDS)]
+
+    journal = Journal("a", 1)
+    JournalWriter(journal, base_of.__getitem__, on_corrupt=print).added_to_disk(chunks)
+    return journal
+
+
+def _read_index(journal: Journal) -> None:
+    publisher = Publisher(journal)
+    replica = ClusterMap(random=Random(1)).open("a")
+    follower = Follower("a", "b", replica, numbers=itertools.count(), random=lambda: 0.5)
+
+    actions = follower.handle(HeadReceived("a", journal.head), 0.0)
+    while not replica.synced:
+        call = actions[0]
+        assert isinstance(call, CallFollowedNode)
+        answer = publisher.answer(call.message, 0.0)
+        assert answer is not None
+        actions = follower.handle(CallAnswered(call.tag, decode_answer(codec.encode(answer))), 0.0)
+    assert len(replica.holdings) == DISK_ENTRIES
+
+
 @contextmanager
 def _served(node: Discovery) -> Iterator[str]:
     """Serve lookups in `node`'s cluster index from a forked, CPU-pinned process. Yields that server's address."""
@@ -230,5 +283,12 @@ async def _no_answer(_: bytes) -> bytes:
 
 TITLE = "map: the cluster index of a large cluster"
 if __name__ == "__main__":
-    sections = {"memory": memory, "lookup": lookup, "socket": over_the_socket, "death": lost_node, "journals": journals}
+    sections = {
+        "memory": memory,
+        "lookup": lookup,
+        "socket": over_the_socket,
+        "death": lost_node,
+        "journals": journals,
+        "salts": salts,
+    }
     main(sections, TITLE)

@@ -49,9 +49,6 @@ class Journal:
         self.epoch = epoch
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run after each entry, on the same thread."""
-        self.link_of: Callable[[bytes], bytes] = lambda _namespace_id: b""
-        """For a namespace with a ``cache_salt``, returns its link: the id of the unsalted base namespace, followed by a
-        tag for the tenant and salt. Returns empty bytes for any other namespace."""
 
         self._node_id = node_id(name)
         self._ring: list[Entry] = []
@@ -73,7 +70,8 @@ class Journal:
     def admit(self, key: bytes, namespace_id: bytes, size_bytes: int, tier: str) -> bool:
         """Record a copy of `key` on `tier` ("gpu", "ram" or "disk"). False if it was there already.
 
-        `namespace_id` has 16 bytes. `size_bytes` is the size of the chunk, the same on each tier.
+        `namespace_id` has 16 bytes; a chunk keeps that of its first copy. `size_bytes` is the size of the chunk, the
+        same on each tier.
         """
         return self.admit_all((key,), namespace_id, size_bytes, tier) > 0
 
@@ -86,14 +84,11 @@ class Journal:
         for key in keys:
             assert len(key) == KEY_BYTES
             held = self.holdings.get(key)
-            assert held is None or held[:2] == (namespace_id, size_bytes), (
-                "a key must always have the same namespace and size"
-            )
+            assert held is None or held.size_bytes == size_bytes, "a key must always have the same size"
             if held is None or not held.tiers & bit:
                 new_keys.append(key)
 
         self.holdings.admit(new_keys, namespace_id, size_bytes, bit)
-        self.holdings.tally.link(namespace_id, self.link_of(namespace_id))
         header = EntryHeader(ADMIT, bit, namespace_id, size_bytes)
         for key in new_keys:
             self._append(Entry(header, key))

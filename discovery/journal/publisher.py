@@ -20,7 +20,6 @@ from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.tally import Record
 from kvmesh.discovery.limits import SNAPSHOT_PAGE_ENTRIES_MAX, SPACES_MAX
 from kvmesh.discovery.messages import (
-    Answer,
     Busy,
     Descriptions,
     DescriptionsRequest,
@@ -29,12 +28,11 @@ from kvmesh.discovery.messages import (
     Fingerprints,
     FingerprintsRequest,
     JournalRequest,
-    LinkedAnswer,
     SnapshotPage,
     SnapshotRequest,
     Stale,
 )
-from kvmesh.discovery.packing import DESCRIBE, HELD, NO_ENTRIES, Entry, EntryHeader, namespace_ids, pack
+from kvmesh.discovery.packing import DESCRIBE, HELD, NO_ENTRIES, Entry, EntryHeader, pack
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import KEY_BYTES, MIB
 
@@ -104,15 +102,6 @@ class Publisher:
                 return self._descriptions(request)
             case SnapshotRequest():
                 return self._page(request, now)
-
-    def with_links(self, answer: Answer) -> Answer:
-        """Add to `answer` the base namespace of each salted namespace in it."""
-        links = self._journal.holdings.tally.links
-        if not links or not isinstance(answer, Entries | SnapshotPage):
-            return answer
-
-        space_ids = namespace_ids(answer.packed)
-        return LinkedAnswer(answer, {space_id: links[space_id] for space_id in space_ids if space_id in links})
 
     def nothing_new(self) -> Entries:
         """The empty response to a long poll that ends without new entries."""

@@ -85,7 +85,7 @@ class JournalServer:
         if answer is None:
             return [Reply(token, self.publisher.nothing_new())]
         self._count_round(now)
-        return [Reply(token, self.publisher.with_links(answer))]
+        return [Reply(token, answer)]
 
     def cancel(self, token: int) -> None:
         """Forget a long poll whose follower has stopped waiting."""
@@ -128,7 +128,7 @@ class JournalServer:
             self._poll_ends.set(token, NEVER)
 
             answer = self.publisher.answer(request, now) or self.publisher.nothing_new()
-            actions.append(Reply(token, self.publisher.with_links(answer)))
+            actions.append(Reply(token, answer))
         return actions
 
     def _next_round_at(self, seq: int, now: float) -> float:

@@ -1,9 +1,6 @@
-"""The running totals of one node's chunks: overall, by namespace, and by base namespace.
+"""The running totals of one node's chunks: overall, and by namespace.
 
-Each ``cache_salt`` has namespaces of its own, so a node may hold hundreds of thousands. Only their *base*, the same
-namespace without the salt, is described. A *link* names the base of a salted namespace, and lasts as long as the node
-holds a chunk of that namespace. No query here scans the namespaces. This module reads no clock, does no I/O, and is not
-thread-safe.
+No query here scans the namespaces. This module reads no clock, does no I/O, and is not thread-safe.
 """
 
 from __future__ import annotations
@@ -13,7 +10,6 @@ from dataclasses import dataclass, field
 from operator import add
 from typing import Final, NamedTuple, Self
 
-from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.discovery.packing import TIERS
 from kvmesh.discovery.ranking import Ranking
 
@@ -59,16 +55,11 @@ class Totals:
 
 
 class Tally:
-    """Running totals of one node's chunks: overall, by namespace, and by unsalted base namespace."""
+    """Running totals of one node's chunks: overall, and by namespace."""
 
     def __init__(self) -> None:
         self.total = NO_COUNTS
         self.by_namespace: dict[bytes, Counts] = {}
-        self.links: dict[bytes, bytes] = {}
-        """Maps each salted namespace to its link: the id of its unsalted base, then a tag for its tenant and salt."""
-        self.salted: dict[bytes, dict[bytes, None]] = {}
-        """Maps each base namespace to the ordered set of its salted variants, the newest last."""
-        self._salted_counts: dict[bytes, Counts] = {}
         self._ranking: Ranking[bytes] | None = None
 
     def count(self, record: Record, times: int) -> None:
@@ -81,39 +72,13 @@ class Tally:
         change = pair + on_gpu + on_ram + on_disk
 
         self.total = tuple(map(add, self.total, change))
-        _add(self.by_namespace, space_id, change)
+        counts = tuple(map(add, self.by_namespace.get(space_id, NO_COUNTS), change))
+        self.by_namespace[space_id] = counts
+        if not counts[0]:
+            del self.by_namespace[space_id]
+
         if self._ranking is not None:
             self._ranking.add(space_id, _weight(change))
-
-        link = self.links.get(space_id)
-        if link is not None:
-            base = link[:NAMESPACE_ID_BYTES]
-            _add(self._salted_counts, base, change)
-            if space_id not in self.by_namespace:
-                del self.links[space_id]
-                del self.salted[base][space_id]
-                if not self.salted[base]:
-                    del self.salted[base]
-
-    def link(self, space_id: bytes, link: bytes) -> None:
-        """Associate the salted namespace `space_id` with the base namespace that `link` names. Does nothing if `link`
-        is empty or the node holds no chunk of `space_id`."""
-        if link and space_id in self.by_namespace and space_id not in self.links:
-            self.links[space_id] = link
-            base = link[:NAMESPACE_ID_BYTES]
-            self.salted.setdefault(base, {})[space_id] = None
-            _add(self._salted_counts, base, self.by_namespace[space_id])
-
-    def with_salts(self, base: bytes) -> Counts:
-        """The combined totals of the namespace `base` and all its salted variants."""
-        return tuple(map(add, self.by_namespace.get(base, NO_COUNTS), self._salted_counts.get(base, NO_COUNTS)))
-
-    def example(self, base: bytes) -> bytes | None:
-        """The id of one variant of `base` in which the node holds chunks: preferably `base` itself, otherwise its
-        newest salted variant. None if there is none."""
-        if base in self.by_namespace:
-            return base
-        return next(reversed(self.salted.get(base, {})), None)
 
     def rank_in(self, ranking: Ranking[bytes] | None) -> None:
         """Move this node's namespace sizes from the current ranking to `ranking`, and keep that one up to date. None
@@ -129,11 +94,3 @@ class Tally:
 def _weight(counts: Counts) -> int:
     """A namespace's size in the ranking: its bytes, plus one per chunk, since a peer may report empty chunks."""
     return counts[0] + counts[1]
-
-
-def _add(table: dict[bytes, Counts], name: bytes, change: Counts) -> None:
-    old = table.get(name)
-    counts = change if old is None else tuple(map(add, old, change))
-    table[name] = counts
-    if not counts[0]:
-        del table[name]

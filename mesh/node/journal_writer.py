@@ -1,5 +1,8 @@
 """Writes the admissions and evictions of an agent's tiers to its journal, from which peers build their cluster indexes.
 
+Chunks are listed under their namespace without its salt. Their keys already cover the salt, and with a salt for each
+user, a page of a snapshot would have a namespace for every few keys, which is several times slower to send and apply.
+
 Changes to the memory tier are deferred to the next event loop iteration, so that pending get requests are served first.
 Runs on the agent's event loop.
 """
@@ -18,12 +21,19 @@ from kvmesh.store.chunk import Chunk
 
 
 class JournalWriter:
-    """The writer of one agent's journal. `on_corrupt` is called with the key of each chunk evicted as corrupt."""
+    """The writer of one agent's journal.
 
-    def __init__(self, journal: Journal, on_corrupt: Callable[[bytes], None]) -> None:
+    `base_of`: maps a namespace id to the id of the same namespace without its salt.
+    `on_corrupt`: called with the key of each chunk evicted as corrupt.
+    """
+
+    def __init__(
+        self, journal: Journal, base_of: Callable[[bytes], bytes], on_corrupt: Callable[[bytes], None]
+    ) -> None:
         self.unwritten: list[tuple[Chunk, bool]] = []
         """Chunks in memory that are not in the journal yet, and whether they were admitted or evicted."""
         self._journal = journal
+        self._base_of = base_of
         self._on_corrupt = on_corrupt
 
     def memory_changed(self, chunk: Chunk, *, admitted: bool) -> None:
@@ -45,7 +55,7 @@ class JournalWriter:
 
     def added_to_gpu(self, key: bytes, space: Namespace) -> None:
         """Record a chunk that an engine has in its GPU's cache."""
-        self._journal.admit(key, space.id_bytes, space.chunk_bytes, "gpu")
+        self._journal.admit(key, self._base_of(space.id_bytes), space.chunk_bytes, "gpu")
 
     def removed_from_gpu(self, key: bytes) -> None:
         """Record a chunk that has left the GPU's cache."""
@@ -72,4 +82,4 @@ class JournalWriter:
             keys_by_space[chunk.space_id, chunk.size_bytes].append(chunk.key)
 
         for (space_id, size_bytes), keys in keys_by_space.items():
-            self._journal.admit_all(keys, space_id, size_bytes, tier)
+            self._journal.admit_all(keys, self._base_of(space_id), size_bytes, tier)

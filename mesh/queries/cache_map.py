@@ -1,6 +1,6 @@
 """The cluster index by model, and within each model by node and tenant, for ``kvmesh map``.
 
-A model has a namespace for each shard, layer type, tenant and salt, and another for each one's tails. This module
+A model has a namespace for each shard, layer type and tenant, and another for each one's tails. This module
 aggregates them. Counts that include replicas come from the index's running totals. Counting distinct chunks needs a
 scan, which only samples a large index. Runs on the event loop, and yields often.
 """
@@ -90,10 +90,10 @@ def served_names(loads: Iterable[NodeLoad]) -> dict[tuple[str, str], str]:
 async def by_model(cluster: ClusterMap, names: Mapping[tuple[str, str], str]) -> ModelTotals:
     """The per-model fields of the `MapQuery` response, largest model first. `names` comes from `served_names`."""
     shares, is_sample = await _distinct_shares(cluster)
-    spaces = {base: _described(text) for base, (text, _) in cluster.described().items()}
+    spaces = {base: _described(text) for base, text in cluster.described().items()}
 
     models: defaultdict[tuple[str, str], _Model] = defaultdict(_Model)
-    for node, held in cluster.totals_by_base():
+    for node, held in cluster.totals_by_node():
         for base, totals in held.items():
             space = spaces.get(base, _Described())
             share = shares.get(base, 1.0)

@@ -70,11 +70,11 @@ class MissReasons:
         self,
         discovery: Discovery,
         named: Callable[[bytes], str | None] | None = None,
-        base_of: Callable[[bytes], bytes] | None = None,
+        base_of: Callable[[bytes], bytes] = lambda space_id: space_id,
     ) -> None:
         """`named`: returns the source node of a handed-over chunk, which the index may lack (`Directory.named`).
         `base_of`: maps a namespace id to the id of the same namespace without its salt."""
-        self._base_of = base_of or discovery.map.base_of
+        self._base_of = base_of
         self._named = named or (lambda _key: None)
         self._discovery = discovery
         self._map = discovery.map
@@ -139,7 +139,7 @@ class MissReasons:
         journal = self._discovery.journal
 
         candidates = []
-        for base_id, (text, _) in self._map.described().items():
+        for base_id, text in self._map.described().items():
             theirs = _fields(text)
             if theirs.get("revision") != mine["revision"] and _is_variant(mine, theirs):
                 continue
@@ -196,7 +196,7 @@ class MissReasons:
         if now >= self._spaces_until_s:
             self._spaces_until_s = now + SPACES_FRESH_S
             self._spaces = [
-                _fields(text) for base_id, (text, _) in self._map.described().items() if self._is_on_peer(base_id)
+                _fields(text) for base_id, text in self._map.described().items() if self._is_on_peer(base_id)
             ]
 
         journal = self._discovery.journal

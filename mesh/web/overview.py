@@ -272,7 +272,7 @@ def _node(node: MemberRow, usage: UsageRow | None) -> dict[str, Any]:
     return document
 
 
-def _variant(fields: Document, *, is_salted: bool) -> str:
+def _variant(fields: Document) -> str:
     """What distinguishes a namespace from the others of its model."""
     parts = []
     if str(fields.get("layout")).startswith(descriptions.TAIL_LAYOUT):
@@ -280,8 +280,7 @@ def _variant(fields: Document, *, is_salted: bool) -> str:
 
     tag = fields.get("tenant")
     if tag:
-        kind = "salt" if is_salted else "tenant"
-        parts.append(f"{kind} {str(tag)[:8]}")
+        parts.append(f"tenant {str(tag)[:8]}")
 
     shard = fields.get("shard")
     if isinstance(shard, list) and len(shard) == 2 and shard[1] != 1:
@@ -290,12 +289,12 @@ def _variant(fields: Document, *, is_salted: bool) -> str:
 
 
 def _space(space: NamespaceSummary, names: Sequence[str], served: Mapping[tuple[str, str], str]) -> dict[str, Any]:
-    fields = descriptions.description_fields(space.description, space.tag)
+    fields = descriptions.description_fields(space.description)
     return {
         "id": space.namespace_id.hex(),
         "model": str(fields.get("model", ""))[:TEXT_MAX],
         "served_as": served.get(_model_of(fields), "")[:TEXT_MAX],
-        "variant": _variant(fields, is_salted=bool(space.tag))[:TEXT_MAX],
+        "variant": _variant(fields)[:TEXT_MAX],
         "fields": {name: str(fields[name])[:TEXT_MAX] for name in _FIELDS if name in fields},
         "chunks": space.totals.chunks,
         "bytes": space.totals.size_bytes,

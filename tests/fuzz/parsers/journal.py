@@ -16,8 +16,7 @@ import msgspec
 from kvmesh.discovery.events import CallAnswered, CallFailed, TimerFired
 from kvmesh.discovery.head import Head
 from kvmesh.discovery.journal.follower import FOLLOW_RETRY_S_MAX
-from kvmesh.discovery.limits import LINK_BYTES
-from kvmesh.discovery.messages import Answer, Entries, LinkedAnswer, SnapshotPage, decode_answer
+from kvmesh.discovery.messages import Answer, decode_answer
 from kvmesh.discovery.packing import ADMIT, DESCRIBE, EVICT, HELD, TIERS, EntryHeader, PackedEntries, pack
 from kvmesh.transport.codec import encode
 from kvmesh.transport.errors import ProtocolError
@@ -71,9 +70,6 @@ def _answer(choices: Choices, pair: Pair) -> None:
     answer = pair.answer_to(request) or pair.publisher.nothing_new()
     if choices.one_in(2):
         answer = _changed(choices, answer)
-    if isinstance(answer, Entries | SnapshotPage) and choices.one_in(4):
-        links = choices.some(lambda: (choices.of([*SPACES, b""]), choices.of(SPACES).ljust(LINK_BYTES, b"t")))
-        answer = LinkedAnswer(answer, dict(links))
 
     try:
         event = CallAnswered(request.tag, decode_answer(choices.maybe_damaged(encode(answer), 6)))

@@ -66,10 +66,9 @@ def test_map_of_64_nodes_and_10000_salts_fits_one_screen(cli, monkeypatch):
     for replica in replicas:
         replica.descriptions = {bytes.fromhex(base.id): json.dumps(describe(base)).encode() for base in bases}
     for salt in range(10_000):
-        key, space_id = random.randbytes(32), random.randbytes(16)
+        key, space_id = random.randbytes(32), bases[salt % 20].id_bytes
         for replica in random.sample(replicas, 2):
             replica.admit([key], space_id, 1 << 30, 2)
-            replica.holdings.tally.link(space_id, bytes.fromhex(bases[salt % 20].id) + bytes(8))
     document = map_response(entries=20_000, **asyncio.run(cache_map.by_model(cluster, {})))
     assert [model["tokens"] for model in document["models"]] == [8000] * 10
     monkeypatch.setattr(options, "open_cluster_client", FakeClusterClient({"map": document}).open)

@@ -59,8 +59,6 @@ class FakeDiscovery:
     def map(self) -> Any:
         return self
 
-    base_of = None
-
     def summary(self, _) -> Any:
         self.nodes: list[Any] = []
         return self
