@@ -90,10 +90,11 @@ class Api:
 
     async def _inspect(self, request: web.Request) -> web.Response:
         prompt = await read(request, Prompt)
-        keys: list[bytes] = []
-        if not prompt.label:
-            keys = (await self._prompt(request, prompt)).keys
-        return json_response(self._queries.reports.inspect(keys, prompt.label))
+        if prompt.label:
+            return json_response(await self._queries.reports.inspect_label(prompt.label))
+
+        keys = (await self._prompt(request, prompt)).keys
+        return json_response(self._queries.reports.inspect(keys))
 
     async def _models(self, _: web.Request) -> web.Response:
         """The models that engines serve, by their names in requests."""

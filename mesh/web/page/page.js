@@ -277,9 +277,11 @@ function parse(text) {
 
 /** What this node knows of each chunk of a prompt, or of a label. */
 async function inspect(name, asked) {
-  const { node, chunks: all } = await ask("api/v1/inspect", asked);
-  const here = all.filter(({ tier }) => tier).length;
-  put($("inspected").querySelector("summary"), `${name} at ${node}: it has ${count(here)} of ${chunks(all.length)}`);
+  const { node, chunks: all, totals } = await ask("api/v1/inspect", asked);
+  const here = totals?.held ?? all.filter(({ tier }) => tier).length;
+  const full = totals?.chunks ?? all.length;
+  const listed = all.length < full ? `; ${count(all.length)} are listed` : "";
+  put($("inspected").querySelector("summary"), `${name} at ${node}: it has ${count(here)} of ${chunks(full)}${listed}`);
   fit($("inspected").querySelector("tbody"), all.length, "tr").forEach((line, n) => {
     const { tier, bytes: size, age_s: age, maker, reads, saved_s: saved, pinned, kept, recipe } = all[n];
     const state = [tier, pinned && "pinned", kept && "retained", recipe].filter(Boolean).join(", ");

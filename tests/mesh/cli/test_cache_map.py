@@ -171,3 +171,18 @@ def test_drain_dry_run_moves_no_chunks_and_top_shows_hashed_tenant_name(cli, age
     assert "b would move up to 8 chunks" in cli("drain", "--dry-run", *at(agents, "b")).out
     assert [node["chunks"] for node in mesh.nodes()["nodes"]] == [8, 0]
     assert tag_of("chat") in cli("top", "--tenant", "chat", *at(agents, "b")).out
+
+
+def test_inspect_command_gives_the_totals_of_a_label_with_more_chunks_than_rows(cli, agents, monkeypatch):
+    monkeypatch.setattr("kvmesh.queries.inspection.INSPECTED_MAX", 3)
+    agents.start("a")
+    mesh = agents.mesh("a")
+    store(mesh, CHAT)
+    mesh.pin(CHAT.chain(TOKENS), label="manuals")
+
+    ran = cli("inspect", "--label", "manuals", *at(agents, "a"))
+
+    summary = " ".join(ran.out.split()).partition("a has ")[2]
+    assert (ran.code, ran.out.count("ram, pinned")) == (0, 3)
+    assert summary.startswith("4 of 4 chunks")
+    assert summary.endswith("4 in memory, 4 pinned, 0 kept; 3 are listed")
