@@ -25,7 +25,7 @@ from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
 from kvmesh.discovery.membership import HeadReceived
-from kvmesh.discovery.messages import Entries, EntriesRequest, Identity, decode_answer
+from kvmesh.discovery.messages import Entries, EntriesRequest, Identity, JournalRequest, decode_answer
 from kvmesh.node.journal_writer import JournalWriter
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
@@ -221,6 +221,7 @@ def _read_index(journal: Journal) -> None:
     while not replica.synced:
         call = actions[0]
         assert isinstance(call, CallFollowedNode)
+        assert isinstance(call.message, JournalRequest)
         answer = publisher.answer(call.message, 0.0)
         assert answer is not None
         actions = follower.handle(CallAnswered(call.tag, decode_answer(codec.encode(answer))), 0.0)
