@@ -139,8 +139,8 @@ FAULTS = {
 
 
 def pytest_generate_tests(metafunc):
-    """Without ``--long-form``, only the first few cases of each test run."""
-    cases = {"seed": (range(len(CASES)), 2), "control": (range(len(CONTROLS)), 0), "fault": (FAULTS, 0)}
+    """Without ``--long-form``, at most the first case of each test runs."""
+    cases = {"seed": (range(len(CASES)), 1), "control": (range(len(CONTROLS)), 0), "fault": (FAULTS, 0)}
     for name in cases.keys() & metafunc.fixturenames:
         values, short = cases[name]
         metafunc.parametrize(name, list(values)[: None if metafunc.config.getoption("long_form") else short])

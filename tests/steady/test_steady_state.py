@@ -42,7 +42,7 @@ AT_TP_8 = [
     Setup("states", 8, has_tenants=True, gpu_share=2, **FEWER),
 ]
 SETUPS = [*AT_TP_1, *AT_TP_8, *AT_TP_1, *AT_TP_1[:3]]
-"""Setups by seed, covering each pair of model, TP size, tenants, hints and GPU size. A short run uses the first two."""
+"""Setups by seed, covering each pair of model, TP size, tenants, hints and GPU size. A short run uses the first."""
 
 SHORT_MEMORY = {"memory_tokens": 160_000, "conversations": 12, "one_off_share": 0.15}
 OFFLOADING = {
@@ -79,8 +79,8 @@ UNDONE = {
 
 
 def pytest_generate_tests(metafunc):
-    """Without ``--long-form``, only the first few cases of each test run."""
-    for name, cases, short in (("seed", range(len(SETUPS)), 2), ("tier", OFFLOADING, 1), ("cure", UNDONE, 0)):
+    """Without ``--long-form``, at most the first case of each test runs."""
+    for name, cases, short in (("seed", range(len(SETUPS)), 1), ("tier", OFFLOADING, 1), ("cure", UNDONE, 0)):
         if name in metafunc.fixturenames:
             metafunc.parametrize(name, list(cases)[: None if metafunc.config.getoption("long_form") else short])
 
