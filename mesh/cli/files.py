@@ -39,10 +39,15 @@ def read_bytes(path: Path, *, flag: str) -> bytes:
 def read_text(path: Path, flag: str) -> str:
     """The text of a file, or of stdin for ``-``: in any usual encoding, and perhaps compressed with gzip."""
     data = sys.stdin.buffer.read() if path == STDIN else read_bytes(path, flag=flag)
+    return text_of(data, f"{flag} {path}")
+
+
+def text_of(data: bytes, source: str) -> str:
+    """The text in the bytes of a file, as for `read_text`. `source` names the file in an error."""
     try:
         return _decoded(data)
     except ValueError as error:
-        raise SettingsError(f"{flag} {path}: {error}") from None
+        raise SettingsError(f"{source}: {error}") from None
 
 
 def parse_json(text: str | bytes, **hooks: Any) -> Any:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import asdict
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,7 +19,7 @@ from kvmesh.settings import parse_duration
 from kvmesh.transport.errors import SettingsError, UnreachableError
 
 if TYPE_CHECKING:
-    from kvmesh.client.warm import Document, Warmed
+    from kvmesh.client.warm import Warmed
 
 FORMATS = ("auto", "text", "requests")
 FAILURES_SHOWN_MAX = 10
@@ -62,17 +63,22 @@ def warm(
 
     If the engine needs an API key, set the environment variable KVMESH_ENGINE_API_KEY.
     """
+    from kvmesh.cli.request_files import DocumentFile
+
     keep_s = None if keep is None else parse_duration(keep, flag="--keep")
     system_prompt = "" if system is None else read_text(system, "--system")
     if form not in FORMATS:
         raise SettingsError(f"--format {form!r}: use one of {', '.join(FORMATS)}")
-    documents = dict(_documents(files, form))
 
-    with options.open_mesh(agent) as mesh, _Progress(len(documents), quiet=as_json) as progress:
+    with ExitStack() as stack:
+        inputs = [DocumentFile(path, form, stack) for path in dict.fromkeys(files)]
+        documents = sum(map(len, inputs))
+        mesh = stack.enter_context(options.open_mesh(agent))
+        progress = stack.enter_context(_Progress(documents, quiet=as_json))
         try:
             done = mesh.warm(
                 engine,
-                documents,
+                chain.from_iterable(inputs),
                 model=model,
                 system=system_prompt,
                 keep_s=keep_s,
@@ -84,7 +90,7 @@ def warm(
             raise UnreachableError(f"{error}; run the command again to resume") from None
 
     if as_json:
-        print_json({"documents": len(documents), **asdict(done)})
+        print_json({"documents": documents, **asdict(done)})
     else:
         _print_result(done)
     return 1 if done.failed or done.kept_chunks < done.asked_chunks else 0
@@ -111,23 +117,6 @@ def _print_result(done: Warmed) -> None:
         print_note(f"{name}: {why}")
     if len(done.failed) > FAILURES_SHOWN_MAX:
         print_note(f"and {len(done.failed) - FAILURES_SHOWN_MAX:,} more failed")
-
-
-def _documents(files: list[Path], form: str) -> Iterator[tuple[str, Document]]:
-    from kvmesh.cli.request_files import requests_in
-
-    for path in files:
-        if path.is_dir():
-            raise SettingsError(f"{path} is a directory: pass its files, as in {path / '*'}")
-        text = read_text(path, "FILE")
-        if not text.strip():
-            raise SettingsError(f"FILE {path} is empty")
-
-        requests = requests_in(text, path, form)
-        if requests is None:
-            yield str(path), text
-        else:
-            yield from requests.items()
 
 
 class _Progress:

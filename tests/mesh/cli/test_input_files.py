@@ -6,6 +6,7 @@ import io
 import json
 import os
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from kvmesh.cli import files, gossipkeys
 from kvmesh.cli.check import _questions
 from kvmesh.cli.entry import main
 from kvmesh.cli.output import print_json, print_line, print_note
-from kvmesh.cli.warm import _documents
+from kvmesh.cli.request_files import DocumentFile
 from kvmesh.client.warm import _one_token
 from kvmesh.transport.errors import SettingsError
 from tests.mesh.cli.input_formats import FORMS, SAVED
@@ -29,7 +30,8 @@ def save(tmp_path, name, data):
 
 
 def documents(path, form="auto"):
-    return [document for _, document in _documents([path], form)]
+    with ExitStack() as stack:
+        return [document for _, document in DocumentFile(path, form, stack)]
 
 
 @pytest.mark.parametrize("saved", SAVED)
@@ -68,6 +70,20 @@ def test_ambiguous_file_is_rejected_unless_format_is_given(tmp_path):
     with pytest.raises(SettingsError, match="item 2 is not a request, but others are: pass --format"):
         documents(path)
     assert (documents(path, "text"), documents(path, "requests")) == ([text], [CHAT, {}])
+
+
+@pytest.mark.parametrize("first", [CHAT, {"level": "info"}])
+def test_logged_object_that_is_no_request_does_not_hide_later_requests(tmp_path, first):
+    path = save(tmp_path, "a.jsonl", FORMS["lines"]([first, {"level": "info"}, CHAT]))
+    assert documents(path)[1:] == [{}, CHAT]
+
+
+def test_lines_that_a_log_gets_after_its_check_are_left_out(tmp_path):
+    text = FORMS["lines"]([CHAT, CHAT])
+    with ExitStack() as stack:
+        log = DocumentFile(save(tmp_path, "a.jsonl", text), "auto", stack)
+        save(tmp_path, "a.jsonl", text + '{"model": "m", "mess')
+        assert [document for _, document in log] == [CHAT, CHAT]
 
 
 @pytest.mark.parametrize(
@@ -241,6 +257,12 @@ def test_pipe_gives_the_result_of_a_file(tmp_path, capsys, monkeypatch, command,
 def test_stdin_is_decoded_the_same_way_as_files(monkeypatch, saved):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(SAVED[saved]("Grüße"))))
     assert files.read_text(Path("-"), "--text") == "Grüße"
+
+
+@pytest.mark.parametrize(("text", "expected"), [("Grüße", ["Grüße"]), (FORMS["lines"]([CHAT] * 2), [CHAT] * 2)])
+def test_documents_on_stdin_are_still_there_after_their_check(monkeypatch, text, expected):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
+    assert documents(Path("-")) == expected
 
 
 def test_keys_command_reads_key_file_format_on_stdin_but_rejects_multiple_keys(monkeypatch):

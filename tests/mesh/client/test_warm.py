@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import json
 import os
 import threading
 import time
+import tracemalloc
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -203,6 +206,34 @@ def test_system_prompt_file_is_sent_verbatim(
         == 0
     )
     assert engine.requests()[0]["messages"][0]["content"] == " You help.\r\n\n"
+
+
+@pytest.mark.parametrize("name", ["log.jsonl", "log", "log.gz"])
+def test_warm_command_does_not_hold_its_log_in_memory(
+    mesh: Mesh,
+    engine: TokenCountingEngine,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+) -> None:
+    line = json.dumps({"body": {"prompt": "a"}, "note": "x" * 200_000}) + "\n"
+    unsent = json.dumps({"model": "m", "input": "x" * 200_000, "previous_response_id": "r"}) + "\n"
+    data = (line + unsent * 40 + line).encode()
+    (tmp_path / name).write_bytes(gzip.compress(data, 1) if name.endswith(".gz") else data)
+    (tmp_path / "a.txt").write_text("a")
+    warm = partial(Cli(capsys, monkeypatch), "warm", "--engine", engine.url, "--agent", mesh.socket, "--json")
+    warm(tmp_path / "a.txt")  # for its imports
+
+    tracemalloc.start()
+    try:
+        done = json.loads(warm(tmp_path / name).out)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert (done["documents"], done["computed"], len(done["failed"])) == (42, 2, 40)
+    assert peak_bytes < len(data) / 4
 
 
 def test_warm_command_reports_actually_retained_chunks(
