@@ -126,10 +126,7 @@ async def pass_on(
         try:
             async with attempt.watched(lambda: not attempt.engine.state.is_cut_off and may_move()):
                 await response.prepare(request)
-                if usage is None:
-                    await relay(answer, data, request, response, attempt)
-                else:
-                    await _with_corrected_usage(answer, data, response, attempt, usage)
+                await relay(answer, data, request, response, attempt, usage)
         except (aiohttp.ClientError, ConnectionError, GivenUpError) as error:  # abort, so the client sees it
             drop_tracebacks(error)
             if isinstance(error, aiohttp.ClientPayloadError | GivenUpError):
@@ -137,13 +134,3 @@ async def pass_on(
             if request.transport is not None:
                 request.transport.abort()
     return response
-
-
-async def _with_corrected_usage(
-    answer: aiohttp.ClientResponse, data: bytes, response: web.StreamResponse, attempt: Attempt, usage: UsageCorrector
-) -> None:
-    while data:
-        await response.write(await usage.feed(data))
-        data = await answer.content.readany()
-        attempt.feed(data)
-    await response.write(await usage.feed(b""))

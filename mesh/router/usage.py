@@ -12,12 +12,13 @@ lowered to the tokens that were cached before the request. All other fields are 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import msgspec
 
-_MARKS: Final = (b'"cached_tokens"', b'"cache_read_input_tokens"')
+_MARK: Final = re.compile(rb'"cache(?:d_tokens|_read_input_tokens)"')
 _EVENT: Final = b"data:"
 _ENVELOPES: Final = ("response", "message")
 """The fields under which stream events nest their ``usage``."""
@@ -33,6 +34,10 @@ class UsageCorrector:
         self._is_stream = is_stream
         self._pending = bytearray()
 
+    def may_skip(self, data: bytes) -> bool:
+        """Whether `feed` would return `data` as it is, and keep nothing of it."""
+        return self._is_stream and not self._pending and data.endswith(b"\n") and not _MARK.search(data)
+
     async def feed(self, data: bytes) -> bytes:
         """Buffer `data` and return the corrected bytes that are ready to forward. Empty `data` ends the body.
 
@@ -47,7 +52,7 @@ class UsageCorrector:
         self._pending += data
         ready = bytes(self._pending[:end])
         del self._pending[:end]
-        if not any(mark in ready for mark in _MARKS):
+        if not _MARK.search(ready):
             return ready
 
         cached = await self._cached_before()
@@ -57,7 +62,7 @@ class UsageCorrector:
 
 
 def _corrected_line(line: bytes, cached: int) -> bytes:
-    if not line.startswith(_EVENT) or not any(mark in line for mark in _MARKS):
+    if not line.startswith(_EVENT) or not _MARK.search(line):
         return line
     text = line.removeprefix(_EVENT).strip()
     return line.replace(text, _corrected(text, cached), 1)

@@ -7,8 +7,9 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 
-from kvmesh.router import relay
+from kvmesh.router import relay, server
 from kvmesh.router.response_reader import ResponseReader
+from kvmesh.router.usage import UsageCorrector
 from tests.mesh.router.fleet import CHAT, EVENTS, RoutedEngines, event
 from tests.support.waiting import wait_until_async
 
@@ -38,9 +39,9 @@ async def routed():
                     writer.write(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")
         writer.transport.abort()
 
-    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as listener:
         async with RoutedEngines() as fleet:
-            url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
             fleet.stubs = [SimpleNamespace(name="a", url=url, reports="")]
             router = await fleet.router()
 
@@ -61,12 +62,62 @@ async def in_lockstep(response, engine, events=5):
         assert await response.content.readexactly(len(OUTPUT)) == OUTPUT
 
 
-@pytest.mark.parametrize("is_known_protocol", [True, False], ids=["bypass", "fallback"])
-def test_relayed_events_bypass_aiohttp_writes_and_error_events_count_as_failures(is_known_protocol, monkeypatch):
-    writes, write = [], aiohttp.web.StreamResponse.write
+@pytest.fixture
+def writes(monkeypatch):
+    """What the router has written through aiohttp."""
+    written = []
+    write = aiohttp.web.StreamResponse.write
     monkeypatch.setattr(
-        aiohttp.web.StreamResponse, "write", lambda self, data: writes.append(data) or write(self, data)
+        aiohttp.web.StreamResponse, "write", lambda self, data: written.append(data) or write(self, data)
     )
+    return written
+
+
+@pytest.fixture
+def corrects_usage(monkeypatch):
+    """Responses are treated as a decode engine's, for a prompt with 16 cached tokens."""
+
+    async def cached_before():
+        return 16
+
+    def pass_on(request, begun, *more, pass_on=server.pass_on):
+        return pass_on(request, begun._replace(usage=UsageCorrector(cached_before, is_stream=True)), *more)
+
+    monkeypatch.setattr(server, "pass_on", pass_on)
+
+
+def usage_event(cached):
+    return b'data: {"usage":{"prompt_tokens_details":{"cached_tokens":%d}}}\n\n' % cached
+
+
+@pytest.mark.usefixtures("corrects_usage")
+@pytest.mark.parametrize("cut", [0, 3, usage_event(592).index(b"d_tokens")])
+def test_disaggregated_events_bypass_aiohttp_except_for_their_usage(writes, cut):
+    async def run():
+        async with routed() as (_, stream):
+            response, engine = await stream()
+            await in_lockstep(response, engine, 20)
+            assert len(writes) == 2
+
+            engine.write(chunk(OUTPUT + usage_event(592)[:cut]))
+            assert await response.content.readexactly(len(OUTPUT)) == OUTPUT
+            engine.write(chunk(usage_event(592)[cut:]))
+            assert await response.content.readuntil(b"\n\n") == usage_event(16)
+
+            writes.clear()
+            await in_lockstep(response, engine)
+            assert not writes
+
+            engine.write(chunk(b"data: [DONE]") + END)
+            assert await response.read() == b"data: [DONE]"
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_known_protocol", [True, False], ids=["bypass", "fallback"])
+def test_relayed_events_bypass_aiohttp_writes_and_error_events_count_as_failures(
+    is_known_protocol, writes, monkeypatch
+):
     if not is_known_protocol:
         monkeypatch.setattr(relay, "asyncio", SimpleNamespace(Protocol=type("Other", (), {})))
 
@@ -85,7 +136,11 @@ def test_relayed_events_bypass_aiohttp_writes_and_error_events_count_as_failures
     asyncio.run(run())
 
 
-def test_http_chunks_split_anywhere_arrive_intact_and_connection_is_reused(rng):
+@pytest.mark.parametrize("is_disaggregated", [False, True])
+def test_http_chunks_split_anywhere_arrive_intact_and_connection_is_reused(rng, request, is_disaggregated):
+    if is_disaggregated:
+        request.getfixturevalue("corrects_usage")
+
     async def run():
         async with routed() as (_, stream):
             connections = set()
