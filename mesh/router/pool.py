@@ -44,6 +44,8 @@ from kvmesh.transport.tracebacks import drop_tracebacks
 CHECK_INTERVAL_S: Final = 5.0
 CHECK_INTERVAL_MIN_S: Final = 0.2
 """The shortest time between two checks, even if many requests fail."""
+LIST_AGE_MAX_S: Final = 2 * CHECK_INTERVAL_S
+"""While clients send requests, no engine's list of models gets this old."""
 MODELS_TIMEOUT_S: Final = 2 * CONNECT_TIMEOUT_S
 CHECKS_AT_ONCE: Final = 4
 CHECKS_PAUSE_S: Final = 0.01
@@ -384,6 +386,17 @@ class EnginePool:
                 return
             await self._models_read.wait()
 
+    async def read_all_models(self, key: Mapping[str, str]) -> None:
+        """As `read_models`, but blocks while any list is old, as it is if no client has sent that engine's key."""
+        if key and self.keys.are_required:
+            await self._wait_for_old_lists()  # a fetch that is running may have a wrong key
+            await self.read_models(key, "")
+            await self._wait_for_old_lists()
+
+    async def _wait_for_old_lists(self) -> None:
+        if self._reading is not None and any(_must_read(engine, LIST_AGE_MAX_S) for engine in self._known.values()):
+            await asyncio.wait([self._reading])
+
     def _may_be_unlisted(self, model: str, excluded: Collection[Engine]) -> bool:
         """Whether an unread list may have `model`. If its engines are gone, only a new one can have replaced them."""
         engines = self._known.values()
@@ -567,9 +580,9 @@ def _by_url(engines: Iterable[Engine]) -> dict[str, list[Engine]]:
     return ranks
 
 
-def _must_read(engine: Engine) -> bool:
+def _must_read(engine: Engine, age_s: float = CHECK_INTERVAL_S) -> bool:
     is_guarded = engine.wants_key and not engine.lists_openly
-    return engine.is_up and is_guarded and time.monotonic() - engine.read_at > CHECK_INTERVAL_S
+    return engine.is_up and is_guarded and time.monotonic() - engine.read_at > age_s
 
 
 def _models(text: bytes) -> list[ModelCard]:

@@ -17,16 +17,14 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import aiohttp
-import msgspec
 from aiohttp import hdrs, web
 
-from kvmesh.loop_lag import timeout_without_lag
 from kvmesh.protocol.responses.stats import RouterStats
 from kvmesh.router import stored_responses
-from kvmesh.router.admission import NO_ACCESS, Admission
+from kvmesh.router.admission import MODELS_PATH, Admission
 from kvmesh.router.api_keys import Client, key_in
 from kvmesh.router.bodies import Body, BodyMemory
 from kvmesh.router.breaks import Analysis
@@ -38,14 +36,14 @@ from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure
 from kvmesh.router.engine import Attempt, Engine
 from kvmesh.router.failover import Failover
 from kvmesh.router.forwarding import BegunResponse, pass_on, routing_headers, send, until_decided
-from kvmesh.router.headers import VIA, to_engine
+from kvmesh.router.headers import VIA
 from kvmesh.router.intake import Intake, Prepared
 from kvmesh.router.learner import AskAgent, KeyLearner, ask_nobody
+from kvmesh.router.model_lister import ModelLister
 from kvmesh.router.paths import REPEATABLE
-from kvmesh.router.pool import MODELS_TIMEOUT_S, EnginePool
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.prompt_reader import PromptReader
 from kvmesh.router.refusal import RETRY_AFTER_S, hide_details, in_api_form, refusal
-from kvmesh.router.request_size import count_in
 from kvmesh.router.statistics import Record, Statistics
 from kvmesh.router.tries import Tries
 from kvmesh.router.usage import UsageCorrector
@@ -57,8 +55,6 @@ from kvmesh.transport.throttle import ThrottledLog
 
 NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
 NO_LIVE_ENGINE: Final = "no engine that is eligible for this request is up"
-CORS: Final = "access-control-"
-"""The name prefix of CORS headers, which tell a browser which web pages may read a response."""
 
 log = logging.getLogger(__name__)
 
@@ -98,6 +94,7 @@ class Proxy:
         self.learner = KeyLearner(engines, self.selector.histories, self.statistics.self_check, ask_agent, routes.runs)
         self._prompts = PromptReader(engines, self.selector.histories, self.learner, self.crashes, tag_key)
         self.intake = Intake(engines, self.admission, self._prompts, self.statistics, settings)
+        self._model_lister = ModelLister(engines, self.admission)
         self._signal_failure = signal_failure
         self._warnings = ThrottledLog(log)
 
@@ -145,8 +142,8 @@ class Proxy:
         share = Body(self.bodies)
         try:
             response: web.StreamResponse | None = None
-            if request.path == "/v1/models":
-                response = await self._models(request)
+            if request.path == MODELS_PATH:
+                response = await self._model_lister.answer(request, _client_of(request))
             if response is None:
                 response = await self._forward(request, record, share)
 
@@ -340,40 +337,6 @@ class Proxy:
 
         usage = UsageCorrector(both.cached_tokens, is_stream=answer.content_type != "application/json")
         return BegunResponse(answer, data, decision, usage)
-
-    async def _models(self, request: web.Request) -> web.Response | None:
-        """Answer ``/v1/models`` with the union of all engines' models, and their CORS headers. Returns None if no model
-        was listed: the caller then forwards the request, so that an engine returns the error."""
-        headers = to_engine(request.headers)
-        headers.popall(hdrs.ACCEPT_ENCODING, None)
-        client = _client_of(request)
-        cards: dict[str, Any] = {}
-        cors: dict[str, str] = {}
-
-        async def ask(engine: Engine) -> None:
-            async with (
-                timeout_without_lag(MODELS_TIMEOUT_S),
-                self.engines.session.get(f"{engine.url}/v1/models", headers=headers) as answer,
-            ):
-                try:
-                    for card in msgspec.json.decode(await answer.read(), type=dict[str, Any])["data"]:
-                        known = cards.setdefault(card["id"], card)
-                        if count_in(card.get("max_model_len")) > count_in(known.get("max_model_len")):
-                            cards[card["id"]] = card
-                except (msgspec.DecodeError, KeyError, TypeError):
-                    if answer.ok:
-                        self._warnings.warn(f"/v1/models lacks the models of {engine.url}: its list cannot be read")
-                if answer.ok:  # the engines of other models may want other keys
-                    self.admission.note(client, NO_ACCESS, engine, answer.status)
-                cors.update((name, value) for name, value in answer.headers.items() if name.lower().startswith(CORS))
-
-        if request.method in (hdrs.METH_GET, hdrs.METH_HEAD) and VIA not in request.headers.get(hdrs.VIA, ""):
-            asked = [engine for engine in self.engines.servers() if engine.is_up]
-            await asyncio.gather(*map(ask, asked), return_exceptions=True)
-
-        if not cards:
-            return None
-        return web.json_response({"object": "list", "data": list(cards.values())}, headers=cors)
 
 
 def _note_fault(trial: Trial, attempt: Attempt) -> None:
