@@ -17,6 +17,7 @@ The delay of the cluster index is not simulated. No I/O, no clock; the random so
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import count, pairwise, takewhile
@@ -72,8 +73,7 @@ class SimulatedMesh:
         self._policy = policy
         self._capacity_chunks = capacity_chunks
 
-        entries = nodes * (capacity_chunks + machine.disk_chunks) + machine.cache_nodes * machine.cache_chunks
-        self._map = ClusterMap(random=random, entries_max=entries, departures=DepartureLog(self.events.clock))
+        self._map = ClusterMap(random=random, entries_max=sys.maxsize, departures=DepartureLog(self.events.clock))
         self.nodes = self._new_nodes("n", nodes, capacity_chunks, machine)
         caches = self._new_nodes("c", machine.cache_nodes, machine.cache_chunks, replace(machine, disk_chunks=0))
         self._holders = self.nodes | caches
@@ -191,6 +191,7 @@ class SimulatedMesh:
             for key in job.keys:
                 if node.store.get(key) is not None:
                     node.disk.write(key)
+        node.publish()
         node.account.end(job.sent, now)
 
     # --- reads -------------------------------------------------------------------------------------------------------
@@ -266,6 +267,7 @@ class SimulatedMesh:
             if store.reserve(job, key, job.space_id, size_bytes, parent=parent) >= 0:
                 store.commit(job, key, 0)
         store.touch(job.keys[:upto])
+        node.publish()
 
     def _store_response(self, node: Node, job: Job) -> None:
         response_keys = job.response_keys()

@@ -41,22 +41,22 @@ class Node:
         link: SimulatedLink,
     ) -> None:
         self.name = name
-        table = cluster.open(name)
+        self._chunk_bytes = machine.chunk_bytes
+        in_memory: dict[bytes, bool] = {}
+        on_disk: dict[bytes, bool] = {}
+        self._unpublished = {_RAM: in_memory, _DISK: on_disk}
+        """For each tier, the keys that have come or gone since `publish`, and whether they are there now."""
 
-        def on_disk(key: bytes, is_there: bool) -> None:
-            if is_there:
-                table.admit((key,), SPACE_ID, machine.chunk_bytes, _DISK)
-            else:
-                table.evict([key], _DISK)
-
-        self.disk = SimulatedDisk(machine.disk_chunks, writes_all=machine.disk_writes_all, on_change=on_disk)
+        self.disk = SimulatedDisk(
+            machine.disk_chunks, writes_all=machine.disk_writes_all, on_change=on_disk.__setitem__
+        )
 
         def is_tail(chunk: Chunk) -> bool:
             return chunk.size_bytes < machine.chunk_bytes
 
         def admitted(chunk: Chunk) -> None:
             if not is_tail(chunk):
-                table.admit((chunk.key,), SPACE_ID, chunk.size_bytes, _RAM)
+                in_memory[chunk.key] = True
             if self.spiller is not None:
                 self.spiller.admitted(chunk)
 
@@ -64,8 +64,8 @@ class Node:
             if is_tail(chunk):
                 return
             if not chunk.is_duplicate:
-                self.disk.evicted(chunk.key)  # write to disk first, so the chunk stays in the index
-            table.evict([chunk.key], _RAM)
+                self.disk.evicted(chunk.key)
+            in_memory[chunk.key] = False
 
         self.spiller: SimulatedSpiller | None = None
         self.is_receiving = False
@@ -78,13 +78,27 @@ class Node:
         order.set_quotas(shares, capacity_bytes)
         self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=order, copy=lambda *_: None)
 
-        self.table = table
+        self.table = cluster.open(name)
         self.link = link
         self.account = EngineAccount(has_cache=machine.gpus is not None)
         """A router's view of this node's engine: the requests that are open on it."""
         self.engine = EngineId(name, "", 0)
         self.pressure = MemoryPressure()
         self.load = NodeLoad(prefill_tokens_per_s=machine.prefill_tokens_per_s, report=_report(machine))
+
+    def publish(self) -> None:
+        """Enter the changes of memory and disk into the cluster index, in batches, as an agent's `JournalWriter` does.
+
+        Call this after each save. Admissions come first, so that a chunk that has moved to the disk stays listed.
+        """
+        for tier, changes in self._unpublished.items():
+            if admitted := [key for key, is_there in changes.items() if is_there]:
+                self.table.admit(admitted, SPACE_ID, self._chunk_bytes, tier)
+
+        for tier, changes in self._unpublished.items():
+            if evicted := [key for key, is_there in changes.items() if not is_there]:
+                self.table.evict(evicted, tier)
+            changes.clear()
 
     @property
     def requests(self) -> int:

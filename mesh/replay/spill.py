@@ -26,6 +26,9 @@ class Node(Protocol):
     link: SimulatedLink
     is_receiving: bool
 
+    def publish(self) -> None:
+        """Enter the store's changes into the cluster index."""
+
 
 class SimulatedSpiller:
     """Spills the chunks of one node. `at(time, call)` schedules a call."""
@@ -101,6 +104,7 @@ class SimulatedSpiller:
                 store.end_copy(copy)
             cache.store.drop_owner(self)
             cache.store.touch(chunk.key for chunk in batch)
+            cache.publish()
 
             self.spilled_chunks += stored
             if rest and stored == len(copies):
