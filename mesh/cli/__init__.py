@@ -46,6 +46,7 @@ Output:
 
     output            tables, JSON, readable sizes and times
     live              tables that refresh every second
+    progress          the progress of warm and replay, and the time left
     logs              the log format of agent, controller and router
     isolation         the warning that a node is cut off from its cluster
 

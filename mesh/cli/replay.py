@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Iterable, Sequence
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from kvmesh.cli.bench import GBIT_BYTES
 from kvmesh.cli.options import AsJson, is_given
 from kvmesh.cli.output import human_bytes, print_json, print_note
+from kvmesh.cli.progress import Progress
 from kvmesh.cli.replay_tables import print_runs
 from kvmesh.replay.defaults import (
     DISK_GB_PER_S,
@@ -33,6 +32,7 @@ if TYPE_CHECKING:
     from kvmesh.cli.model_config import TokenSize
     from kvmesh.cli.workload import Workload
     from kvmesh.replay.model import Gpus, TracedRequest
+    from kvmesh.replay.study import Study
 
 
 def replay(
@@ -167,7 +167,7 @@ def replay(
     from kvmesh.keys.quotas import parse_quotas
     from kvmesh.replay.baselines import POLICIES
     from kvmesh.replay.model import Machine
-    from kvmesh.replay.study import Study
+    from kvmesh.replay.study import Sizes, Study
 
     if policy not in POLICIES:
         raise SettingsError(f"--policy {policy!r}: use one of {', '.join(POLICIES)}")
@@ -211,17 +211,14 @@ def replay(
     )
 
     node_gpus = _gpus(gpus, gpu_cache, token.size_bytes, workload)
-    sizes = list(product(memories.values(), disks.values()))
-    size_fields = {"kv_bytes_per_token": token.size_bytes, "kv_bytes_guessed": bool(token.doubt)}
+    sizes = [
+        Sizes(memory_chunks, disk_chunks, cache_chunks or memory_chunks)
+        for memory_chunks, disk_chunks in product(memories.values(), disks.values())
+    ]
+    study = Study(workload.requests, nodes, machine, node_gpus, sizes, policy=policy, load=load, keep=keep, seed=seed)
 
-    with _progress_bar(Study.simulations(len(sizes)) * len(workload.requests)) as advance:
-        study = Study(
-            workload.requests, nodes, machine, node_gpus, policy=policy, load=load, seed=seed, on_request=advance
-        )
-        runs = [
-            study.run(memory_chunks, disk_chunks, cache_chunks or memory_chunks, keep) | size_fields
-            for memory_chunks, disk_chunks in sizes
-        ]
+    size_fields = {"kv_bytes_per_token": token.size_bytes, "kv_bytes_guessed": bool(token.doubt)}
+    runs = [run | size_fields for run in _simulate(study, workload.requests)]
 
     if as_json:
         print_json(runs[0] if len(runs) == 1 else {"runs": runs})
@@ -230,15 +227,15 @@ def replay(
     return 0
 
 
-@contextmanager
-def _progress_bar(requests: int) -> Iterator[Callable[[], None]]:
-    """Show a progress bar if stderr is a terminal. Yields the function that counts one request."""
-    from rich.console import Console
-    from rich.progress import Progress
+def _simulate(study: Study, requests: Sequence[TracedRequest]) -> list[dict[str, Any]]:
+    """Run all simulations, and show their progress. Returns the JSON document of each size."""
+    from kvmesh.replay.workers import run_all, workers_for
 
-    console = Console(stderr=True)
-    with Progress(console=console, transient=True, disable=not console.is_terminal) as bar:
-        yield partial(bar.advance, bar.add_task("simulating", total=requests))
+    simulations = study.simulations()
+    workers = workers_for(sum(len(request.hash_ids) for request in requests))
+    work = len(requests) * sum(simulation.cost for simulation in simulations)
+    with Progress("simulating", work) as progress:
+        return study.documents(run_all(simulations, workers, progress.advance))
 
 
 def _gpus(count: int, cache: str | None, token_bytes: int, workload: Workload) -> Gpus:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 from dataclasses import asdict
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -15,6 +16,7 @@ from kvmesh.cli import options
 from kvmesh.cli.files import read_text
 from kvmesh.cli.options import AgentSocket, AsJson
 from kvmesh.cli.output import counted, human_bytes, human_duration, print_json, print_line, print_note
+from kvmesh.cli.progress import Progress
 from kvmesh.settings import parse_duration
 from kvmesh.transport.errors import SettingsError, UnreachableError
 
@@ -74,7 +76,7 @@ def warm(
         inputs = [DocumentFile(path, form, stack) for path in dict.fromkeys(files)]
         documents = sum(map(len, inputs))
         mesh = stack.enter_context(options.open_mesh(agent))
-        progress = stack.enter_context(_Progress(documents, quiet=as_json))
+        progress = stack.enter_context(Progress("warming", documents))
         try:
             done = mesh.warm(
                 engine,
@@ -84,7 +86,7 @@ def warm(
                 keep_s=keep_s,
                 label=label,
                 api_key=os.environ.get(API_KEY, ""),
-                on_change=progress.show,
+                on_change=partial(_show, progress, documents),
             )
         except UnreachableError as error:
             raise UnreachableError(f"{error}; run the command again to resume") from None
@@ -119,29 +121,6 @@ def _print_result(done: Warmed) -> None:
         print_note(f"and {len(done.failed) - FAILURES_SHOWN_MAX:,} more failed")
 
 
-class _Progress:
-    """A progress bar on a terminal."""
-
-    def __init__(self, documents: int, *, quiet: bool) -> None:
-        from rich.console import Console
-        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
-
-        console = Console(stderr=True)
-        tokens = TextColumn("{task.fields[tokens]:,} tokens")
-        columns = (TextColumn("warming"), BarColumn(), MofNCompleteColumn(), tokens)
-        self._bar = Progress(
-            *columns, TimeRemainingColumn(), console=console, transient=True, disable=quiet or not console.is_terminal
-        )
-        self._task = self._bar.add_task("", total=documents, tokens=0)
-
-    def __enter__(self) -> _Progress:
-        self._bar.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._bar.stop()
-
-    def show(self, done: Warmed) -> None:
-        """Update the bar."""
-        ended = done.computed + done.skipped + len(done.failed)
-        self._bar.update(self._task, completed=ended, tokens=done.tokens)
+def _show(progress: Progress, documents: int, done: Warmed) -> None:
+    ended = done.computed + done.skipped + len(done.failed)
+    progress.update(ended, f"{ended:,} of {documents:,}", f"{done.tokens:,} tokens")

@@ -17,7 +17,7 @@ from typing import Any, Final
 from kvmesh.replay.cluster import Policy, SimulatedMesh
 from kvmesh.replay.engine import Outcome, SimulatedEngine
 from kvmesh.replay.events import EventQueue
-from kvmesh.replay.model import Job, Machine, TracedRequest
+from kvmesh.replay.model import Job, Machine, OnRequest, TracedRequest
 from kvmesh.replay.offloading import LocalOffloading
 from kvmesh.replay.replay import distribution
 from kvmesh.replay.sessions import previous_turns
@@ -29,21 +29,13 @@ TRACED_TTFT_S: Final = 1.0
 class Comparison:
     """The simulations of one trace. Each returns the requests' outcomes, in the order of the trace.
 
-    `speed`: the factor by which arrivals are sped up. `on_request`: called at each arrival.
+    `speed`: the factor by which arrivals are sped up.
     """
 
-    def __init__(
-        self,
-        requests: Sequence[TracedRequest],
-        nodes: int,
-        chunk_tokens: int,
-        speed: float = 1.0,
-        on_request: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, requests: Sequence[TracedRequest], nodes: int, chunk_tokens: int, speed: float = 1.0) -> None:
         self._requests = requests
         self._nodes = [f"n{number}" for number in range(1, nodes + 1)]
         self._due_s = [(request.timestamp - requests[0].timestamp) / 1000 / speed for request in requests]
-        self._on_request = on_request
 
         self._first_turns: list[int] = []
         self._next_turns: list[list[int]] = [[] for _ in requests]
@@ -59,17 +51,25 @@ class Comparison:
                 self._next_turns[before].append(index)
                 self._homes.append(self._homes[before])
 
-    def with_gpu_caches(self, machine: Machine) -> list[Outcome]:
+    def with_gpu_caches(self, machine: Machine, on_request: OnRequest = lambda: None) -> list[Outcome]:
         """Sticky sessions, and no cache but the GPUs'."""
-        return self._sticky(machine, 0, 0)
+        return self._sticky(machine, 0, 0, on_request)
 
-    def with_offloading(self, machine: Machine, memory_chunks: int) -> list[Outcome]:
+    def with_offloading(
+        self, machine: Machine, memory_chunks: int, on_request: OnRequest = lambda: None
+    ) -> list[Outcome]:
         """Sticky sessions, and local offloading. The nodes share out the memory that kvmesh has in cache nodes."""
         memory_chunks += machine.cache_nodes * machine.cache_chunks // len(self._nodes)
-        return self._sticky(machine, memory_chunks, machine.disk_chunks)
+        return self._sticky(machine, memory_chunks, machine.disk_chunks, on_request)
 
     def with_kvmesh(
-        self, machine: Machine, memory_chunks: int, policy: Policy, random: Random, keeps: Container[int] = ()
+        self,
+        machine: Machine,
+        memory_chunks: int,
+        policy: Policy,
+        random: Random,
+        keeps: Container[int] = (),
+        on_request: OnRequest = lambda: None,
     ) -> list[Outcome]:
         """An agent on each node, and a router. `keeps`: the indexes of the requests that send a retention hint."""
         mesh = SimulatedMesh(len(self._nodes), memory_chunks, machine, policy, random)
@@ -79,9 +79,9 @@ class Comparison:
             job.keeps = index in keeps
             mesh.assign(job)
 
-        return self._serve(machine, mesh.events, engines, assign)
+        return self._serve(machine, mesh.events, engines, assign, on_request)
 
-    def _sticky(self, machine: Machine, memory_chunks: int, disk_chunks: int) -> list[Outcome]:
+    def _sticky(self, machine: Machine, memory_chunks: int, disk_chunks: int, on_request: OnRequest) -> list[Outcome]:
         events = EventQueue()
         engines = {
             name: SimulatedEngine(machine, events, LocalOffloading(machine, events, memory_chunks, disk_chunks))
@@ -91,7 +91,7 @@ class Comparison:
         def assign(index: int, job: Job) -> None:
             job.node = self._homes[index]
 
-        return self._serve(machine, events, engines, assign)
+        return self._serve(machine, events, engines, assign, on_request)
 
     def _serve(
         self,
@@ -99,6 +99,7 @@ class Comparison:
         events: EventQueue,
         engines: Mapping[str, SimulatedEngine],
         assign: Callable[[int, Job], None],
+        on_request: OnRequest,
     ) -> list[Outcome]:
         outcomes: dict[int, Outcome] = {}
 
@@ -106,10 +107,11 @@ class Comparison:
             job = Job.of(self._requests[index], events.now, machine)
             assign(index, job)
             engines[job.node].submit(job, partial(ended, index))
-            self._on_request()
 
         def ended(index: int, outcome: Outcome) -> None:
             outcomes[index] = outcome
+            on_request()
+
             response_s = TRACED_TTFT_S + self._requests[index].output_length * machine.output_token_s
             for later in self._next_turns[index]:
                 pause_s = max(self._due_s[later] - self._due_s[index] - response_s, 0.0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -23,6 +24,9 @@ STEP_TOKENS: Final = 8192
 """vLLM's ``--max-num-batched-tokens`` on an H100."""
 SLICE_TOKENS: Final = 2048
 """The ``--long-prefill-token-threshold`` that docs/vllm.md recommends."""
+
+OnRequest = Callable[[], None]
+"""A simulation calls it for each request that it has served, to show its progress."""
 
 
 def key_of(trace_id: int) -> bytes:

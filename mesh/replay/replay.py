@@ -7,7 +7,7 @@ Decoding takes no time from prefill, and copies to the GPU are free. `comparison
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -18,7 +18,7 @@ from typing import Any
 
 from kvmesh.fetch.price import prefill_work
 from kvmesh.replay.cluster import Policy, SimulatedMesh
-from kvmesh.replay.model import Job, Machine, TracedRequest
+from kvmesh.replay.model import Job, Machine, OnRequest, TracedRequest
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 
 
@@ -50,6 +50,7 @@ class Replay:
         self._blocks = 0.0
         self._first_tokens_s: list[float] = []
         self._ended_s = 0.0
+        self._on_request: OnRequest = lambda: None
 
     def run(
         self,
@@ -57,17 +58,17 @@ class Replay:
         speed: float = 1.0,
         *,
         keeps: Container[int] = frozenset(),
-        on_request: Callable[[], None] = lambda: None,
+        on_request: OnRequest = lambda: None,
     ) -> None:
         """Simulate all requests, which must be sorted by arrival time.
 
         `speed`: the factor by which arrivals are sped up relative to the trace.
         `keeps`: the indexes of the requests that send a retention hint.
-        `on_request`: called at each arrival."""
+        """
+        self._on_request = on_request
         for index, request in enumerate(requests):
             self._events.advance((request.timestamp - requests[0].timestamp) / 1000 / speed)
             self._arrive(Job.of(request, self._events.now, self._machine, keeps=index in keeps))
-            on_request()
 
         self._events.run()
 
@@ -129,6 +130,7 @@ class Replay:
             self._by_tenant[job.request.tenant].update(blocks=len(job.keys), hits=job.have)
 
         self.mesh.prefilled(job)
+        self._on_request()
         decode_s = job.request.output_length * self._machine.output_token_s
         self._events.at(now + decode_s, partial(self.mesh.finished, job))
 

@@ -1,10 +1,16 @@
-"""All simulations of one ``kvmesh replay``: one trace on one kind of node, with several cache sizes. No I/O."""
+"""All simulations of one ``kvmesh replay``: one trace on one kind of node, with several cache sizes.
+
+They are independent of each other, so their results do not depend on the order in which they run. No I/O.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Sequence
+from copy import copy
+from functools import partial
+from itertools import batched
 from random import Random
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -12,14 +18,27 @@ from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.comparison import Comparison, summary
 from kvmesh.replay.conclusion import GPU_CACHES, KVMESH, OFFLOADING, conclude
 from kvmesh.replay.hints import hints
-from kvmesh.replay.model import Gpus, Machine, TracedRequest
+from kvmesh.replay.model import Gpus, Machine, OnRequest, TracedRequest
 from kvmesh.replay.replay import Replay, unbounded
+from kvmesh.replay.workers import Result, Simulation
+
+MESH_COST: Final = 10
+"""A simulation with kvmesh takes about so many times as long as one with sticky sessions."""
+
+
+class Sizes(NamedTuple):
+    """The sizes of a node's memory, its disk, and a cache node's memory."""
+
+    memory_chunks: int
+    disk_chunks: int
+    cache_chunks: int
 
 
 class Study:
-    """`machine` has no cache sizes, and no GPUs. `on_request` is called for each request of each simulation.
+    """Run the `simulations`, and pass their results to `documents`. `machine` has no cache sizes, and no GPUs.
 
     `load`: scale the request rate to this prefill utilization at the ideal hit rate. None keeps the trace's rate.
+    `keep`: the share of the requests with a later turn that send a retention hint.
     """
 
     def __init__(
@@ -28,19 +47,22 @@ class Study:
         nodes: int,
         machine: Machine,
         gpus: Gpus,
+        sizes: Sequence[Sizes],
         *,
         policy: str,
         load: float | None,
+        keep: float,
         seed: int,
-        on_request: Callable[[], None],
     ) -> None:
         self._requests = requests
         self._nodes = nodes
         self._machine = machine
         self._gpus = gpus
         self._policy = policy
-        self._seed = seed
-        self._on_request = on_request
+        self._sizes = sizes
+
+        self._random = Random(seed)  # noqa: S311 - it draws hints, and a copy breaks the ties of each simulation
+        self._keeps = hints(requests, machine.chunk_tokens, keep, self._random) if keep else set()
 
         self._ideal_hit_rate, work = unbounded(requests, machine.chunk_tokens, machine.prefill_slowdown)
         self._span_s = (requests[-1].timestamp - requests[0].timestamp) / 1000
@@ -48,56 +70,70 @@ class Study:
         if load is not None and self._span_s:
             self._speed = self._span_s * load * nodes * machine.prefill_tokens_per_s / work
 
-        self._comparison = Comparison(requests, nodes, machine.chunk_tokens, self._speed, on_request)
-        self._gpu_caches = summary(self._comparison.with_gpu_caches(replace(machine, gpus=gpus)), gpus.count)
+        self._comparison = Comparison(requests, nodes, machine.chunk_tokens, self._speed)
 
-    @staticmethod
-    def simulations(sizes: int) -> int:
-        """How often the trace is simulated for so many calls of `run`."""
-        return 1 + 3 * sizes
+    def simulations(self) -> list[Simulation]:
+        """One with the GPUs' caches alone, and three for each size."""
+        simulations = [Simulation(self._with_gpu_caches, 1)]
+        for sizes in self._sizes:
+            machine = replace(self._machine, disk_chunks=sizes.disk_chunks, cache_chunks=sizes.cache_chunks)
+            with_gpus = replace(machine, gpus=self._gpus)
+            simulations += [
+                Simulation(partial(self._agents_alone, machine, sizes.memory_chunks), MESH_COST),
+                Simulation(partial(self._with_offloading, with_gpus, sizes.memory_chunks), 1),
+                Simulation(partial(self._with_kvmesh, with_gpus, sizes.memory_chunks), MESH_COST),
+            ]
+        return simulations
 
-    def run(self, memory_chunks: int, disk_chunks: int, cache_chunks: int, keep: float) -> dict[str, Any]:
-        """The JSON document for these sizes of a node's memory, its disk, and a cache node's memory.
+    def documents(self, results: Sequence[Result]) -> list[dict[str, Any]]:
+        """The JSON document for each size."""
+        gpu_caches, *others = results
+        return [
+            self._document(sizes, agents_alone, self._compared(gpu_caches, offloading, kvmesh))
+            for sizes, (agents_alone, offloading, kvmesh) in zip(self._sizes, batched(others, 3), strict=True)
+        ]
 
-        `keep`: the share of the requests with a later turn that send a retention hint.
-        """
-        machine = replace(self._machine, disk_chunks=disk_chunks, cache_chunks=cache_chunks)
-        random = Random(self._seed)  # noqa: S311 - it breaks ties, and draws hints
-        keeps = hints(self._requests, machine.chunk_tokens, keep, random) if keep else ()
+    def _with_gpu_caches(self, on_request: OnRequest) -> Result:
+        outcomes = self._comparison.with_gpu_caches(replace(self._machine, gpus=self._gpus), on_request)
+        return summary(outcomes, self._gpus.count)
 
+    def _agents_alone(self, machine: Machine, memory_chunks: int, on_request: OnRequest) -> Result:
+        replay = Replay(self._nodes, memory_chunks, machine, POLICIES[self._policy], copy(self._random))
+        replay.run(self._requests, self._speed, keeps=self._keeps, on_request=on_request)
+        return replay.document()
+
+    def _with_offloading(self, machine: Machine, memory_chunks: int, on_request: OnRequest) -> Result:
+        return summary(self._comparison.with_offloading(machine, memory_chunks, on_request), self._gpus.count)
+
+    def _with_kvmesh(self, machine: Machine, memory_chunks: int, on_request: OnRequest) -> Result:
+        policy = POLICIES[self._policy]
+        random = copy(self._random)
+        outcomes = self._comparison.with_kvmesh(machine, memory_chunks, policy, random, self._keeps, on_request)
+        return summary(outcomes, self._gpus.count)
+
+    def _document(self, sizes: Sizes, agents_alone: Result, comparison: Result) -> dict[str, Any]:
+        machine = self._machine
         return {
             "policy": self._policy,
             "nodes": self._nodes,
-            "capacity_bytes": memory_chunks * machine.chunk_bytes,
-            "disk_bytes": disk_chunks * machine.chunk_bytes,
+            "capacity_bytes": sizes.memory_chunks * machine.chunk_bytes,
+            "disk_bytes": sizes.disk_chunks * machine.chunk_bytes,
             "cache_nodes": machine.cache_nodes,
-            "cache_node_bytes": cache_chunks * machine.chunk_bytes if machine.cache_nodes else 0,
+            "cache_node_bytes": sizes.cache_chunks * machine.chunk_bytes if machine.cache_nodes else 0,
             "trace": {"duration_s": self._span_s, "chunk_tokens": machine.chunk_tokens},
             "speed": self._speed,
-            "keep_hints": len(keeps),
-            **self._agents_alone(machine, memory_chunks, random, keeps),
+            "keep_hints": len(self._keeps),
+            **agents_alone,
             "unbounded_hit_rate": self._ideal_hit_rate,
-            "comparison": self._compared(replace(machine, gpus=self._gpus), memory_chunks, random, keeps),
+            "comparison": comparison,
         }
 
-    def _agents_alone(
-        self, machine: Machine, memory_chunks: int, random: Random, keeps: Container[int]
-    ) -> dict[str, Any]:
-        replay = Replay(self._nodes, memory_chunks, machine, POLICIES[self._policy], random)
-        replay.run(self._requests, self._speed, keeps=keeps, on_request=self._on_request)
-        return replay.document()
-
-    def _compared(self, machine: Machine, memory_chunks: int, random: Random, keeps: Container[int]) -> dict[str, Any]:
-        gpus = self._gpus
-        policy = POLICIES[self._policy]
-        offloading = summary(self._comparison.with_offloading(machine, memory_chunks), gpus.count)
-        kvmesh = summary(self._comparison.with_kvmesh(machine, memory_chunks, policy, random, keeps), gpus.count)
-
-        rows = {GPU_CACHES: self._gpu_caches, OFFLOADING: offloading, KVMESH: kvmesh}
-        conclusion = conclude(self._gpu_caches, offloading, kvmesh)
+    def _compared(self, gpu_caches: Result, offloading: Result, kvmesh: Result) -> Result:
+        rows = {GPU_CACHES: gpu_caches, OFFLOADING: offloading, KVMESH: kvmesh}
+        conclusion = conclude(gpu_caches, offloading, kvmesh)
         return {
-            "gpus": gpus.count,
-            "gpu_cache_bytes": gpus.cache_tokens * machine.chunk_bytes // machine.chunk_tokens,
+            "gpus": self._gpus.count,
+            "gpu_cache_bytes": self._gpus.cache_tokens * self._machine.chunk_bytes // self._machine.chunk_tokens,
             "rows": [{"name": name, **row} for name, row in rows.items()],
             "has_gain": conclusion.has_gain,
             "conclusion": conclusion.text,

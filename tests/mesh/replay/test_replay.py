@@ -11,10 +11,11 @@ import msgspec
 import pytest
 
 from kvmesh.cli.traces import read_trace
+from kvmesh.discovery.journal.holdings import Holdings
 from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.hints import hints, next_turns
 from kvmesh.replay.link import SimulatedLink
-from kvmesh.replay.model import Machine, TracedRequest
+from kvmesh.replay.model import Machine, TracedRequest, key_of
 from kvmesh.replay.replay import Replay, unbounded
 from kvmesh.transport.errors import SettingsError
 from tests.mesh.cli.fakes import Cli
@@ -300,3 +301,27 @@ def test_tails_take_memory(output_tokens, hit_chunks):
     trace = requests((0, [1, 2]), (10, [3, 4]), (20, [1, 2]))
     trace[1].output_length = output_tokens
     assert replayed(trace, nodes=1, room=4)["hit_rate"] == hit_chunks / 6
+
+
+def test_index_learns_of_a_prompt_in_one_batch_and_matches_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    batches: list[int] = []
+    admit = Holdings.admit
+    monkeypatch.setattr(
+        Holdings, "admit", lambda self, keys, *more: batches.append(len(keys)) or admit(self, keys, *more)
+    )
+    machine = msgspec.structs.replace(MACHINE, disk_chunks=50, disk_writes_all=True)
+    trace = [TracedRequest(10_000 * n, 5000, 0, list(range(50 * n, 50 * n + 50))) for n in range(3)]
+
+    run = Replay(1, 50, machine, POLICIES["kvmesh"], Random(1))
+    run.run(trace)
+
+    holdings = run.mesh.nodes["n1"].table.holdings
+    assert batches == [50] * 5  # each prompt enters the memory, and two move on to the disk
+    assert [id_ for id_ in range(150) if key_of(id_) in holdings] == list(range(50, 150))
+
+
+def test_progress_of_an_overloaded_cluster_counts_prefills_instead_of_arrivals() -> None:
+    run = Replay(1, 10, MACHINE, POLICIES["kvmesh"], Random(1))
+    times_s: list[float] = []
+    run.run(requests((0, [1]), (0, [2]), (0, [3])), on_request=lambda: times_s.append(run.mesh.events.now))
+    assert times_s == pytest.approx([0.1, 0.2, 0.3])
