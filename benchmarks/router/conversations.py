@@ -2,7 +2,7 @@
 
 Real routers and agents serve 2 hosts of 4 fake engines (`reporting_engine`) with tensor parallelism 8. Each
 conversation imitates a coding agent: it has 20 tools, and grows by a tool call of 1,000 tokens in each turn. Requests
-are sent one at a time, round robin over the conversations.
+are sent one at a time, round robin over the conversations. The section ``new`` has short first turns instead.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -32,6 +32,10 @@ from tests.support.ports import free_port
 TITLE: Final = "conversations: turns of 100,000 tokens through kvmesh router, to engines that respond at once"
 TOKENS: Final = 100_000
 MANY: Final = 2000
+NEW_CHAT_TOKENS: Final = 1100
+NEW_CHATS: Final = 96
+"""In one round."""
+NEW_CHATS_AT_ONCE: Final = 16
 ENGINES_PER_HOST: Final = 4
 START_TIMEOUT_S: Final = 60.0
 IDLE_S: Final = 10.0
@@ -189,35 +193,73 @@ async def site(*, stores: bool) -> AsyncIterator[Site]:
         yield deployment
 
 
-async def _cpu(rounds: int) -> list[Figure]:
-    """The CPU time of kvmesh's router and of vllm-router, per follow-up request of a conversation and while idle.
+async def _idle_shares(routers: Sequence[RouterProcess]) -> list[float]:
+    """The share of a core that each router uses without requests."""
+    before = [router.cpu_s() for router in routers]
+    await asyncio.sleep(IDLE_S)
+    return [(router.cpu_s() - cpu_s) / IDLE_S for router, cpu_s in zip(routers, before, strict=True)]
 
-    The time per request includes deferred work such as index updates. The idle CPU time is subtracted from it.
+
+async def _cpu_ms(
+    routers: Sequence[RouterProcess],
+    idle_shares: Sequence[float],
+    rounds: int,
+    send: Callable[[RouterProcess], Awaitable[None]],
+) -> list[float]:
+    """Each router's mean CPU time for the requests of one `send`. They take turns, and a first round warms them up.
+
+    It includes deferred work such as index updates. The idle CPU time is subtracted from it.
     """
+    used_s = [0.0 for _ in routers]
+    for turn in range(rounds + 1):
+        for index, router in enumerate(routers):
+            before_s = router.cpu_s()
+            began = time.monotonic()
+            await send(router)
+            await asyncio.sleep(PAUSE_S)
+            if turn > 0:
+                used_s[index] += router.cpu_s() - before_s - idle_shares[index] * (time.monotonic() - began)
+    return [1000 * seconds / rounds for seconds in used_s]
+
+
+async def _cpu(rounds: int) -> list[Figure]:
+    """The CPU time of kvmesh's router and of vllm-router, per follow-up request of a conversation and while idle."""
     async with site(stores=True) as deployment:
         routers = [await deployment.router(), await deployment.vllm_router()]
-        chats = [[Conversation() for _ in range(8)] for _ in routers]
-        before = [router.cpu_s() for router in routers]
-        await asyncio.sleep(IDLE_S)
-        idle_shares = [(router.cpu_s() - cpu_s) / IDLE_S for router, cpu_s in zip(routers, before, strict=True)]
+        chats = {router: [Conversation() for _ in range(8)] for router in routers}
 
-        used_s = [0.0, 0.0]
-        for turn in range(rounds + 1):
-            for index, router in enumerate(routers):
-                before_s = router.cpu_s()
-                began = time.monotonic()
-                for chat in chats[index]:
-                    await deployment.ask(router, chat.turn())
-                await asyncio.sleep(PAUSE_S)
-                if turn > 0:
-                    used_s[index] += router.cpu_s() - before_s - idle_shares[index] * (time.monotonic() - began)
+        async def send(router: RouterProcess) -> None:
+            for chat in chats[router]:
+                await deployment.ask(router, chat.turn())
 
-    ours, theirs = (1000 * seconds / (8 * rounds) for seconds in used_s)
+        idle_shares = await _idle_shares(routers)
+        ours, theirs = (used_ms / 8 for used_ms in await _cpu_ms(routers, idle_shares, rounds, send))
+
     idle = [100 * share for share in idle_shares]
     return [
         Figure("CPU time for a later turn", ours, "ms", "vllm-router, cache-aware", theirs, goal_ratio=1.0),
         Figure("CPU time while idle", idle[0], "% time", "vllm-router", idle[1]),
     ]
+
+
+async def _new_chats(rounds: int) -> list[Figure]:
+    """The CPU time of both routers for a short first turn, which has nothing in common with earlier prompts."""
+    async with site(stores=True) as deployment:
+        routers = [await deployment.router(), await deployment.vllm_router()]
+
+        async def client(router: RouterProcess) -> None:
+            for _ in range(NEW_CHATS // NEW_CHATS_AT_ONCE):
+                messages = [{"role": "user", "content": _text(NEW_CHAT_TOKENS)}]
+                await deployment.ask(router, msgspec.json.encode({"model": "m", "stream": True, "messages": messages}))
+
+        async def send(router: RouterProcess) -> None:
+            await asyncio.gather(*(client(router) for _ in range(NEW_CHATS_AT_ONCE)))
+
+        idle_shares = await _idle_shares(routers)
+        ours, theirs = (used_ms / NEW_CHATS for used_ms in await _cpu_ms(routers, idle_shares, rounds, send))
+
+    name = f"CPU time for a new chat of {NEW_CHAT_TOKENS:,} tokens"
+    return [Figure(name, ours, "ms", "vllm-router, cache-aware", theirs, goal_ratio=round(1 / 1.5, 2))]
 
 
 async def _many(_rounds: int) -> list[Figure]:
@@ -292,5 +334,5 @@ def _section(measure: Callable[[int], Coroutine[Any, Any, list[Figure]]]) -> Sec
 
 
 if __name__ == "__main__":
-    measures = {"cpu": _cpu, "many": _many, "streams": _streams, "replicas": _replicas}
+    measures = {"cpu": _cpu, "new": _new_chats, "many": _many, "streams": _streams, "replicas": _replicas}
     main({name: _section(measure) for name, measure in measures.items()}, TITLE)
