@@ -50,6 +50,7 @@ class Progress:
 
     def update(self, done: int, *details: str) -> None:
         """Record that `done` of the total is done."""
+        done = min(done, self._total)  # a file may grow while it is read
         self._done = done
         now = self._clock()
         if self._is_bar:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -46,15 +46,19 @@ class TraceFiles:
     """The content of all files and folders in `paths`. Raises `SettingsError`, with the location of an invalid line.
 
     `unit_ms`: the unit of those times in logs that are neither dates nor Unix times.
+    `on_read`: called with the bytes that were read since its last call. They add up to about `size_of`.
     """
 
-    def __init__(self, paths: Iterable[Path], unit_ms: float = 1.0) -> None:
+    def __init__(
+        self, paths: Iterable[Path], unit_ms: float = 1.0, on_read: Callable[[int], None] = lambda _: None
+    ) -> None:
         self.published: list[TracedRequest] = []
         """The requests in Mooncake's format."""
         self.recorded: list[TraceLine] = []
         """The requests from routers, logs and sessions."""
         self.remarks = Counter[str]()
         self._unit_ms = unit_ms
+        self._on_read = on_read
         self._ids: dict[int, int] = {}
         """One object for each id: every turn repeats those of its history."""
         self._sessions = SessionReader(TRACE_CHUNK_TOKENS)
@@ -100,8 +104,13 @@ class TraceFiles:
                 is_file = path != STDIN and path.is_file()
                 file = stack.enter_context(path.open("rb")) if is_file else copy_of_pipe(path, name, stack)
                 _check_not_csv(file, name)
+
+                read_bytes = 0
                 for where, item in items_in(file, name, self._skips):
                     self._add(where, item)
+                    if is_file:
+                        self._on_read(file.tell() - read_bytes)
+                        read_bytes = file.tell()
         except SettingsError:
             raise
         except (OSError, EOFError, zlib.error, ValueError) as error:
@@ -160,6 +169,16 @@ class TraceFiles:
         else:
             timestamp = _milliseconds(logged, self._unit_ms)
         self._add_line(line_of(logged, timestamp))
+
+
+def size_of(paths: Iterable[Path]) -> int:
+    """The bytes of these files and folders, without pipes. `TraceFiles` reports those that cannot be read."""
+    size_bytes = 0
+    for path in paths:
+        with suppress(OSError):
+            if path != STDIN:
+                size_bytes += sum(file.stat().st_size for file in (files_in(path) if path.is_dir() else [path]))
+    return size_bytes
 
 
 def _check_not_csv(file: IO[bytes], name: str) -> None:

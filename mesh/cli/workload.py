@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 from kvmesh.cli import traces
 from kvmesh.cli.model_config import KNOWN_MODELS, SET_SIZE, TokenSize, size_by_config, size_by_name
 from kvmesh.cli.output import counted, print_note
-from kvmesh.cli.trace_files import TraceFiles
+from kvmesh.cli.progress import Progress
+from kvmesh.cli.trace_files import TraceFiles, size_of
 from kvmesh.prompts.content import CHARS_PER_TOKEN
 from kvmesh.prompts.trace_format import TraceLine
 from kvmesh.replay.defaults import MODEL, TRACE_CHUNK_TOKENS
@@ -40,7 +41,8 @@ def read_workload(
         raise SettingsError(f"--time-unit {time_unit!r}: use ms or s")
     unit_ms = 1000 if time_unit == "s" else 1
 
-    files = TraceFiles(paths, unit_ms)
+    with Progress("reading", size_of(paths)) as progress:
+        files = TraceFiles(paths, unit_ms, progress.advance)
     for remark, count in files.remarks.items():
         print_note(f"{remark}: {count:,}")
 

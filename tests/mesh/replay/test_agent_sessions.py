@@ -1,6 +1,7 @@
 """``kvmesh replay`` of sessions with sub-agents, in WEKA's format."""
 
 import json
+import re
 
 import pytest
 
@@ -87,3 +88,11 @@ def test_invalid_session_in_a_folder_is_an_error_with_its_place(cli, save, broke
     assert ran.code == 2
     assert "trace_1.json" in ran.err
     assert place in ran.err
+
+
+def test_reading_shows_its_progress(cli, save, monkeypatch):
+    monkeypatch.setattr("kvmesh.cli.progress.LINE_INTERVAL_S", 0)
+
+    ran = cli("replay", save(with_subagents(), with_subagents()), "--json")
+
+    assert re.findall(r"reading: (\d+)%", ran.err) == ["50", "100"]
