@@ -65,10 +65,19 @@ def test_meta_round_trips(meta: NodeMeta):
 
 
 def test_oversized_meta_drops_lowest_priority_host_facts_first():
-    wide = {**FACTS, "zone": "z" * 300, "boot": "b" * 300, "gpus": "g" * 100}
+    wide = {**FACTS, "rack": "z" * 300, "boot": "b" * 300, "gpus": "g" * 100}
     found = decode_meta(NodeMeta("agent", 1, 1, 1, KEY, wide).encode())
     assert isinstance(found, NodeMeta)
     assert dict(found.facts) == {name: wide[name] for name in ("host", "gpus", "cpus", "memory_bytes")}
+
+
+def test_zone_fits_beside_the_longest_host_facts():
+    facts = {name: name[0] * 100 for name in ("host", "version", "gpus", "boot")}
+    facts |= {"zone": "z" * 63, "cross_zones": "1"}
+
+    found = decode_meta(NodeMeta("agent", 1, 1, 1, KEY, facts).encode())
+
+    assert {"zone", "cross_zones"} < found.facts.keys() < facts.keys()
 
 
 def test_host_fact_cannot_override_reserved_tag():

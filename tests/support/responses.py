@@ -5,7 +5,7 @@ from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 
 def member_row(name, *, meta=None, **fields):
     return {
-        "name": name, "role": "agent", "cache_node": False, "state": "alive", "version": None,
+        "name": name, "role": "agent", "cache_node": False, "zone": None, "state": "alive", "version": None,
         "protocol": MESH_PROTOCOL_VERSION, "address": f"{name}:7950", "epoch": 1, "seq": 0, "chunks": 0, "bytes": 0,
         "rtt_s": None, "backend": None, "bytes_per_s": None, "head_age_s": None, "up_s": None, "gossip_address": None,
         "incarnation": 0, "public_key": None, "meta": meta or {}, **fields,

@@ -8,7 +8,6 @@ import pytest
 
 from kvmesh.disk.spaces import SpaceDescriptions
 from kvmesh.disk.volume import Volume
-from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import salted
 from kvmesh.transport.errors import SettingsError
 from kvmesh.web.metrics import exposition_text
@@ -42,8 +41,8 @@ def test_model_and_tenant_of_salted_namespaces_survive_restart(agents):
         node.put(chain(0, 1, space := replace(SPACE, tenant=salted("", str(number)))), space)
     node.restart()
     agents.wait_for(lambda: len(node.agent.journal.holdings) == 30)
-    rows = {(row["model"], row["tenant"]) for row in node.mesh.map()["namespaces"]}
-    assert rows == {("m", tag_of(salted("", str(number)))) for number in range(30)}
+    assert [(row["model"], row["chunks"]) for row in node.mesh.map()["namespaces"]] == [("m", 30)]
+    assert [node.mesh.purge(salt=str(number), dry_run=True)["chunks"] for number in range(30)] == [1] * 30
 
 
 def test_a_metric_shows_a_dead_disk(agents):

@@ -15,7 +15,6 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from kvmesh.discovery import Run
-from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Chain, Handover
 from kvmesh.router.connections import open_session
 from kvmesh.router.engine_state import FAILURES_MAX
@@ -24,25 +23,13 @@ from kvmesh.router.server import Proxy
 from kvmesh.routing.engine_loads import EngineLoads, ProcessId
 from kvmesh.routing.prompt_router import PromptRouter
 from kvmesh.settings import RouterSettings
+from tests.mesh.router.role_loads import load
 from tests.support.chunks import SPACE
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until_async
 
 PATH = "/v1/completions"
 PARAMS = "kv_transfer_params"
-
-
-def load(role, url, space=SPACE, queue_tokens=0):
-    engines = EngineLoads((url,))
-    engines.tell(
-        ProcessId(1, "id"),
-        0.0,
-        queue_tokens=queue_tokens,
-        rate=1000.0,
-        serves={"m": namespace_to_json(space).decode()},
-        role=role,
-    )
-    return engines.load(0.0, {})
 
 
 def prefilled(node="p", tp=1):

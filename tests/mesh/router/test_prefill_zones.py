@@ -13,7 +13,7 @@ from kvmesh.router.statistics import Statistics
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.prompt_router import PromptRouter
 from kvmesh.zones import Zones
-from tests.mesh.router.test_disaggregation import load
+from tests.mesh.router.role_loads import load
 from tests.support.chunks import SPACE
 
 TOKENS = list(range(8192))
