@@ -38,7 +38,7 @@ def run(socket: Path, name: str, *arguments: str, typed: str = "") -> str:
         capture_output=True,
         text=True,
         check=False,
-        timeout=180,  # only catches a hang: an import of transformers may take a minute on busy cores
+        timeout=60,
         env=environment,
     )
     assert done.returncode == 0, done.stderr
