@@ -17,12 +17,11 @@ from kvmesh.protocol.queries.purge_log import Tombstone
 from kvmesh.protocol.queries.purges import LaggingEngine, PurgeStepAnswer, PurgeStepQuery
 from kvmesh.purge.custodies import DiskCustodies
 from kvmesh.purge.matching import Matcher
-from kvmesh.purge.purger import POLL_S, READ_AT_ONCE, SAVE_S, TALLIES_MAX, NodePurger, Tally
-from kvmesh.store.label_table import label_set, mark_in
+from kvmesh.purge.purger import POLL_S, SAVE_S, TALLIES_MAX, NodePurger, Tally
+from kvmesh.store.label_table import mark_in
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
-from kvmesh.turns import in_turns
 
 OPENING_WAIT_S: Final = 2.0
 
@@ -93,7 +92,10 @@ class AgentSteps:
         keys = self._found.pop(tombstone.id, None) if query.offset else None
         if keys is None:
             await self._held.peers.settle()
-            keys = await (self._marked(tombstone) if tombstone.by == "salt" else self._labelled(query))
+            if tombstone.by == "salt":
+                keys = await self._marked(tombstone)
+            else:
+                keys = await self._held.labelled(query.value, for_purge=not query.is_dry_run)
 
         page = keys[query.offset : query.offset + CHAIN_CHUNKS_MAX]
         if len(page) == CHAIN_CHUNKS_MAX:
@@ -103,21 +105,6 @@ class AgentSteps:
     async def _marked(self, tombstone: Tombstone) -> list[bytes]:
         matches, _ = await self._purger.scan(Matcher([tombstone], self._facts), {}, self._held.indexes())
         return [key for key in matches if mark_in(self._held.retention.labels.sets.get(key, 0))]
-
-    async def _labelled(self, query: PurgeStepQuery) -> list[bytes]:
-        """This includes the chunks that a recent request has labelled, and that only peers have."""
-        sets = self._held.retention.labels.sets
-        wanted = label_set(query.value)
-        found: dict[bytes, None] = {}
-        async for keys in in_turns(list(self._facts.unconfirmed.get(query.value, ())), READ_AT_ONCE):
-            found.update(dict.fromkeys(keys))
-
-        async for keys in in_turns(list(sets), READ_AT_ONCE):
-            labelled = [key for key in keys if sets.get(key, 0) & wanted == wanted]
-            found.update(dict.fromkeys(labelled))
-            if not query.is_dry_run:
-                self._facts.add_unconfirmed(query.value, labelled)
-        return list(found)
 
     async def _count(self, query: PurgeStepQuery) -> PurgeStepAnswer:
         """What the purge has deleted here, or would; and what it cannot reach."""
