@@ -121,9 +121,7 @@ class SimulatedMesh:
 
         if self._shortlist is None or now - self._reported_at >= LOAD_FRESH_S:
             self._reported_at = now
-            self._shortlist = Shortlist(
-                self.nodes.values(), lambda node: node.name, backlog_tokens, parameters, self.random
-            )
+            self._shortlist = Shortlist(self.nodes.values(), lambda node: node.name, backlog_tokens, self._routes)
 
         shortlisted = self._shortlist.for_prompt(job.keys, holders_of(self._map, job.keys))
         best = self.weigh(job, dict.fromkeys(shortlisted)).best

@@ -97,9 +97,7 @@ class Candidates:
         for engine in self.engines:
             by_namespace.setdefault(description_of(self._model, self._load_of(engine).serves), []).append(engine)
 
-        parameters = self._routes.parameters
-        random = self._routes.random
         return [
-            Shortlist(engines, lambda engine: engine.node, self._backlog_tokens, parameters, random)
+            Shortlist(engines, lambda engine: engine.node, self._backlog_tokens, self._routes)
             for engines in by_namespace.values()
         ]

@@ -2,8 +2,8 @@
 
 These are a conversation's own engine, the best engine of the nodes that hold most of the prompt, those that are
 prefilling more of it, the idlest engines, and some at random. So the last idle engine of a busy fleet is among them as
-soon as it has reported. Engines of another namespace have other keys and holders, so each namespace has a list of its
-own. No I/O, no clock.
+soon as it has reported. With zones, the idlest of the best holder's zone are added, since only they can fetch from it.
+Engines of another namespace have other keys and holders, so each namespace has a list of its own. No I/O, no clock.
 """
 
 from __future__ import annotations
@@ -13,12 +13,11 @@ from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest
 from itertools import islice
 from operator import attrgetter
-from random import Random
 from typing import Generic, Protocol, TypeVar
 
 from kvmesh.discovery import Run
 from kvmesh.routing.account import EngineAccount
-from kvmesh.routing.parameters import RoutingParameters
+from kvmesh.routing.prompt_router import PromptRouter
 
 
 class _HasAccount(Protocol):
@@ -36,15 +35,15 @@ class Shortlist(Generic[EngineT]):
         engines: Iterable[EngineT],
         node_of: Callable[[EngineT], str],
         backlog: Callable[[EngineT], float],
-        parameters: RoutingParameters,
-        random: Random,
+        routes: PromptRouter,
     ) -> None:
         self._node_of = node_of
-        self._parameters = parameters
-        self._random = random
+        self._zone_of = routes.zone_of
+        self._parameters = routes.parameters
+        self._random = routes.random
 
         self.engines = list(engines)
-        random.shuffle(self.engines)  # otherwise all routers would try the same idle engine first
+        self._random.shuffle(self.engines)  # otherwise all routers would try the same idle engine first
         self._idlest_first = OrderedDict.fromkeys(sorted(self.engines, key=backlog))
         self._by_node: dict[str, list[EngineT]] = {}
         for engine in self._idlest_first:
@@ -62,6 +61,7 @@ class Shortlist(Generic[EngineT]):
             *(self._by_node[run.node][0] for run in holders),
             *self._ahead_of_index(keys, cached_chunks),
             *islice(self._idlest_first, counts.idlest_compared),
+            *islice(self._in_zone_of_best(runs), counts.idlest_compared),
             *self._random.sample(self.engines, min(counts.random_compared, len(self.engines))),
         ]
 
@@ -72,6 +72,13 @@ class Shortlist(Generic[EngineT]):
             on_node = self._by_node[self._node_of(engine)]
             on_node.remove(engine)
             on_node.append(engine)
+
+    def _in_zone_of_best(self, runs: Sequence[Run]) -> Iterable[EngineT]:
+        """The engines in the zone of the node that holds most of a prompt, the idlest first."""
+        zone = self._zone_of(max(runs, key=attrgetter("run_chunks")).node) if runs else ""
+        if not zone:
+            return ()
+        return (engine for engine in self._idlest_first if self._zone_of(self._node_of(engine)) == zone)
 
     def _ahead_of_index(self, keys: Sequence[bytes], cached_chunks: int) -> list[EngineT]:
         """The engines that were sent more of a prompt than the cluster index shows, as in a burst."""

@@ -1,4 +1,4 @@
-"""The choice of a prefill engine among zones. A node's zone is the first letter of its name."""
+"""The choice of an engine among zones. A node's zone is the first letter of its name."""
 
 from random import Random
 from types import SimpleNamespace
@@ -19,8 +19,8 @@ from tests.support.chunks import SPACE
 TOKENS = list(range(8192))
 
 
-def prefill_node(queue_tokens, holder=None):
-    """The node that prefills for the decoder in zone a. The engines prefill 1,000 tokens/s."""
+def selector_of(loads, holder):
+    """The engines prefill 1,000 tokens/s. `holder` has `TOKENS` cached."""
     cluster = ClusterMap(random=Random(1))
     if holder:
         cluster.open(holder).admit(SPACE.chain(TOKENS), bytes(16), SPACE.chunk_bytes, TIER_BITS["ram"])
@@ -29,13 +29,19 @@ def prefill_node(queue_tokens, holder=None):
         member=lambda name: SimpleNamespace(meta={"zone": name[0]}),
     )
 
+    pool = EnginePool(None, ())
+    pool.update_from_agents(loads)
+    routes = PromptRouter(cluster, random=Random(1), zones=Zones(discovery))
+    return EngineSelector(pool, routes, lambda *_: None, Statistics())
+
+
+def prefill_node(queue_tokens, holder=None):
+    """The node that prefills for the decoder in zone a."""
     loads = {"a-decode": load("decode", "http://a-decode")}
     for node, queued in queue_tokens.items():
         loads[node] = load("prefill", f"http://{node}", queue_tokens=queued)
-    pool = EnginePool(None, ())
-    pool.update_from_agents(loads)
 
-    selector = EngineSelector(pool, PromptRouter(cluster, zones=Zones(discovery)), lambda *_: None, Statistics())
+    selector = selector_of(loads, holder)
     decision = selector.select(InferenceRequest("m", tokens=TOKENS, may_disaggregate=True), (), disaggregates=True)
     return decision.prefill and decision.prefill.engine.node
 
@@ -51,3 +57,15 @@ def test_prefill_crosses_only_if_the_zone_of_the_decoder_has_no_place(queue_toke
 
 def test_prompt_that_only_another_zone_has_is_not_left_to_the_decoder():
     assert (prefill_node({"a1": 0, "b1": 0}, "a1"), prefill_node({"a1": 0, "b1": 0}, "b1")) == (None, "a1")
+
+
+@pytest.mark.parametrize("holder", ["a0", "a-cache-node"])
+def test_large_fleet_finds_the_last_free_engine_of_a_zone_although_other_zones_are_idler(holder):
+    queue_tokens = {f"{zone}{number}": 0 for zone in "bc" for number in range(170)}
+    queue_tokens |= {f"a{number}": 60_000 for number in range(170)}
+    queue_tokens["a-free"] = 100
+    loads = {node: load("both", f"http://{node}", queue_tokens=queued) for node, queued in queue_tokens.items()}
+
+    decision = selector_of(loads, holder).select(InferenceRequest("m", tokens=TOKENS), ())
+
+    assert decision.engine.node == "a-free"
