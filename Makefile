@@ -34,7 +34,7 @@ SOURCE_TESTS := $(addprefix tests/mesh/engines/,test_engine_names.py test_format
 VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py test_families.py \
 	test_load_order.py test_real_config.py test_real_sizes.py test_workers.py test_gpu_states.py \
-	test_client_inputs.py test_routed_experts.py test_purged_caches.py) \
+	test_client_inputs.py test_routed_experts.py test_purged_caches.py test_run_command.py) \
 	tests/mesh/prompts/test_against_vllm.py $(SOURCE_TESTS)
 SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py \
 	tests/mesh/engines/test_engine_names.py
@@ -47,9 +47,9 @@ demo: $(MADE)/demo $(MADE)/package ## two engines share a real model's KV cache;
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/kvmesh demo $(ARGS)
 
 # -s shows the progress that these tests print. Without root or a tool they are skipped, with the reason.
-hosts: $(MADE)/dev $(MADE)/package ## three hosts in network namespaces; needs root
+hosts: $(MADE)/dev $(MADE)/vllm $(MADE)/package ## the quick start and faults, in namespaces; needs root
 	@echo "==> hosts: real engines share their KV cache between network namespaces, encrypted" >&2
-	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m pytest -q -s tests/hosts $(ARGS)
+	@KVMESH_CACHE="$(CURDIR)/.cache" KVMESH_VLLM=.venv/vllm/bin/python $(BIN)/python -m pytest -q -s tests/hosts $(ARGS)
 
 ##@ Develop
 .PHONY: help setup test check docs links manifests clean distclean

@@ -38,7 +38,7 @@ services:
     volumes: ["socket:/run/kvmesh", "agent-state:/var/lib/kvmesh"]
   router:
     <<: *kvmesh
-    command: router --join 127.0.0.1:7951 --mesh-port 0 --gossip-port 0 --http-port off --shutdown-s 300
+    command: router --port 8000 --join 127.0.0.1 --mesh-port 0 --gossip-port 0 --http-port off --shutdown-s 300
     stop_grace_period: 330s
     volumes: ["agent-state:/var/lib/kvmesh"]
   engine-1:

@@ -61,6 +61,7 @@ spec:
           image: "kvmesh"
           args: ["router","--gateway-port=9002"]
           env:
+            - {name: KVMESH_PORT, value: "8000"}
             - {name: KVMESH_SHUTDOWN_S, value: "600"} # for responses in flight
             - {name: KVMESH_ACCESS_LOG, value: "false"}
             - {name: KVMESH_JOIN, value: "kvmesh:7951"}

@@ -17,6 +17,7 @@ engine() { # role, port, GPU, flags
     \"kv_role\": \"kv_both\", \"kv_connector_extra_config\": $settings}" &
 }
 
+export KVMESH_CONFIG=/dev/null # this example joins no cluster that the host is configured for
 export KVMESH_MEMORY=${KVMESH_MEMORY:-128GiB}
 kvmesh agent --gossip-port "$GOSSIP_PORT" --mesh-port 0 --http-port off &
 engine prefill "$PREFILL_PORT" 0 "$@"

@@ -43,6 +43,7 @@ class Agent:
         flags = ["--name", socket.parent.name, "--socket", str(socket), "--state-dir", str(socket.parent)]
         flags += ["--memory", MEMORY, "--key-file", str(key_file), "--bind", ray.util.get_node_ip_address()]
         flags += ["--mesh-port", "0", "--gossip-port", "0", "--http-port", "off", "--shutdown-s", "0", "--json"]
+        flags += ["--config", "/dev/null"]  # not the host's, which is for another cluster
         self.process = subprocess.Popen([*KVMESH, "agent", *flags, *join], stdout=subprocess.PIPE, text=True)
         assert self.process.stdout is not None
         return str(json.loads(self.process.stdout.readline())["gossip_address"])

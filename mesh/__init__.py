@@ -14,6 +14,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from kvmesh.client.cluster import ClusterClient
+    from kvmesh.client.cluster_search import connect_cluster
     from kvmesh.client.hit import Hit
     from kvmesh.client.mesh import Mesh, connect
     from kvmesh.client.results import Lookup, PutResult
@@ -40,6 +42,8 @@ if TYPE_CHECKING:
 
 _HOMES = {
     "kvmesh.client.mesh": ("Mesh", "connect"),
+    "kvmesh.client.cluster": ("ClusterClient",),
+    "kvmesh.client.cluster_search": ("connect_cluster",),
     "kvmesh.client.results": ("Lookup", "PutResult"),
     "kvmesh.client.hit": ("Hit",),
     "kvmesh.keys.namespace": ("Namespace", "TensorSpec"),
@@ -57,6 +61,7 @@ __all__ = [
     "AgentUnavailableError",
     "CallerError",
     "ChunkTooLargeError",
+    "ClusterClient",
     "CorruptChunkError",
     "Hit",
     "KVMeshError",
@@ -77,6 +82,7 @@ __all__ = [
     "UnsupportedModelError",
     "VersionMismatchError",
     "connect",
+    "connect_cluster",
 ]
 
 

@@ -111,6 +111,7 @@ class AsyncMesh:
     cluster_models = _as_coroutine(client.Mesh.cluster_models)
     engine_urls = _as_coroutine(client.Mesh.engine_urls)
     last_gets = _as_coroutine(client.Mesh.last_gets)
+    recent_requests = _as_coroutine(client.Mesh.recent_requests)
     top = _as_coroutine(client.Mesh.top)
     tell_load = _as_coroutine(client.Mesh.tell_load)
     report_request = _as_coroutine(client.Mesh.report_request)

@@ -10,6 +10,7 @@ import os
 import re
 import socket
 import stat
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
@@ -40,8 +41,8 @@ BIND_DEFAULT = "127.0.0.1"
 LOOPBACK_INTERFACE = "lo"
 SLOT = "{slot}"
 """As the last part of a ``--disk``, it stands for a numbered subfolder that the agent chooses."""
-ROUTER_PORT_DEFAULT = 8000
-"""vLLM's default port, so that clients of an engine can use the router without a change."""
+ROUTER_PORT_DEFAULT = 8080
+"""Not vLLM's 8000, since a router often shares a host with an engine."""
 TRACE_BYTES_DEFAULT = 1 << 30
 """About 160,000 requests of 100,000 tokens."""
 USER_RUNTIME_DIRS = Path("/run/user")
@@ -587,8 +588,21 @@ def parse_address(text: str, *, flag: str, port: int = MESH_PORT_DEFAULT) -> tup
     return match[1] or match[2], int(match[3])
 
 
+def split_addresses(texts: Sequence[str] | None) -> tuple[str, ...]:
+    """The addresses in a flag's values. Each value may have several, with spaces or commas between them."""
+    return tuple(address for text in texts or () for address in text.replace(",", " ").split())
+
+
+def parse_seeds(texts: Sequence[str] | None, membership: str) -> tuple[str, ...]:
+    """The addresses in the values of ``--join``. A bare host gets the default port."""
+    port = MESH_PORT_DEFAULT if membership == "static" else GOSSIP_PORT_DEFAULT
+    return tuple(with_default_port(address, port) for address in split_addresses(texts))
+
+
 def with_default_port(text: str, port: int) -> str:
     """``HOST:PORT`` for a host name or IP address. Other text is returned unchanged."""
+    if text.isdecimal() or redacted_address(text) != text:  # a port without its host, or a misplaced secret
+        return text
     if ":" in text and _ip(text) is not None:
         return f"[{text}]:{port}"
     return f"{text}:{port}" if re.fullmatch(r"[^\[\]:/\s]+|\[.+\]", text) else text

@@ -8,18 +8,21 @@ Startup:
 
 Commands:
 
+    launch            a package: init, run, stop
     processes         agent, controller, router
     machine           doctor, demo; the checks are in the package `doctor`
     cluster           nodes, locate, route
     top               top
     cache_map         map
     explain           explain, inspect
+    recent_requests   explain --last, --misses and --id
     breaks            breaks
     chunks            put, get, pin, unpin, evict
     warm              warm
     purge             purge
     drain             drain
     gossipkeys        keygen, keys
+    rotation          keys rotate
     bench             bench crossover
     bench_wire        bench wire
     replay            replay
@@ -29,7 +32,7 @@ Flags:
 
     options           flags that several commands share, and connections to agents and controllers
     node_flags        flags that agent, controller and router share
-    config            the TOML file of --config
+    config            checks the TOML file
     units             durations and percentages as values
     prompts           the prompt flags of locate, route and explain, and tokenization
     peers             the node that --peer names

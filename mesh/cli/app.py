@@ -13,6 +13,8 @@ from kvmesh.cli.cache_map import map_
 from kvmesh.cli.check import check
 from kvmesh.cli.drain import drain
 from kvmesh.cli.explain import explain, inspect
+from kvmesh.cli.launch.init import init
+from kvmesh.cli.launch.run import RUN_FLAGS_SHOWN, run, stop
 from kvmesh.cli.options import with_flag_groups
 from kvmesh.cli.purge import purge
 from kvmesh.cli.top import top
@@ -20,7 +22,7 @@ from kvmesh.cli.units import accept_units
 from kvmesh.cli.warm import warm
 
 COMMAND_GROUPS = {
-    "Run": ("agent", "controller", "router", "demo"),
+    "Run": ("init", "run", "router", "stop", "agent", "controller", "demo"),
     "Inspect the cluster": ("nodes", "top", "map", "locate", "route", "explain", "breaks", "inspect"),
     "Manage the cache": ("warm", "put", "get", "pin", "unpin", "evict", "purge", "drain"),
     "Security": ("keygen", "keys"),
@@ -63,9 +65,11 @@ class GroupedCommands(TyperGroup):
             elif isinstance(parameter, TyperOption):
                 accept_units(parameter)
 
-        for parameter in self.commands["doctor"].params:  # doctor takes all agent flags, but shows only a few
-            if isinstance(parameter, TyperOption) and parameter.name not in machine.DOCTOR_FLAGS_SHOWN:
-                parameter.hidden = True
+        # These commands take all of the agent's flags, but show only a few.
+        for name, shown in (("doctor", machine.DOCTOR_FLAGS_SHOWN), ("run", RUN_FLAGS_SHOWN)):
+            for parameter in self.commands[name].params:
+                if isinstance(parameter, TyperOption) and parameter.name not in shown:
+                    parameter.hidden = True
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the first sentence of each command's help. A narrow terminal wraps it instead of cutting it off."""
@@ -103,11 +107,13 @@ def kvmesh(
 
 
 for command in (
-    processes.agent, processes.controller, processes.router, machine.demo,
+    init, stop, processes.agent, processes.controller, processes.router, machine.demo,
     cluster.nodes, top, map_, cluster.locate, cluster.route, explain, breaks, inspect,
     warm, chunks.put, chunks.get, chunks.pin, chunks.unpin, chunks.evict, purge, drain,
     gossipkeys.keygen, gossipkeys.keys, machine.doctor, replay.replay, check,
 ):  # fmt: skip
     command_class = AgentCommand if command is processes.agent else None
     app.command(name=command.__name__.rstrip("_"), cls=command_class)(with_flag_groups(command))
+# The flags after the first word of its command are the engine's.
+app.command(name="run", context_settings={"allow_interspersed_args": False})(with_flag_groups(run))
 app.add_typer(bench.app, name="bench")

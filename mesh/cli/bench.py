@@ -18,6 +18,7 @@ from kvmesh.cli import bench_wire
 from kvmesh.cli.options import AsJson, open_cluster_client
 from kvmesh.cli.output import Column, print_json, print_line, print_table
 from kvmesh.cli.peers import find_peer
+from kvmesh.config_file import NO_CONFIG
 from kvmesh.demo.children import Children, DemoError, wait_for
 from kvmesh.fetch.price import crossover_tokens
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
@@ -223,7 +224,7 @@ def _positive(flag: str, values: list[float]) -> list[float]:
 
 def _measured_bytes_per_s(peer: str) -> float:
     """The bandwidth of the local agent's reads from `peer`."""
-    with open_cluster_client(None, None) as client:
+    with open_cluster_client(None, None, config=NO_CONFIG) as client:
         rate: float | None = find_peer(peer, client.nodes()["nodes"])["bytes_per_s"]
     if rate is None:
         raise SettingsError(f"--peer {peer}: no bandwidth measured yet; run `kvmesh bench wire` on both hosts")

@@ -18,6 +18,7 @@ from kvmesh.cli import options
 from kvmesh.cli.options import AgentSocket, AsJson
 from kvmesh.cli.output import counted, print_json, print_line, print_note
 from kvmesh.cli.peers import find_peer
+from kvmesh.config_file import NO_CONFIG
 from kvmesh.protocol.responses.agent_stats import CpuStats
 from kvmesh.settings import parse_size
 from kvmesh.transport.errors import AgentUnavailableError, CallerError, SettingsError
@@ -54,7 +55,7 @@ def wire(
     if not chunks:
         raise SettingsError(f"--size {size}: give {CHUNK_BYTES // MIB}MiB or more")
 
-    with options.open_mesh(agent) as mesh:
+    with options.open_mesh(agent, NO_CONFIG) as mesh:
         name = find_peer(peer, mesh.nodes()["nodes"])["name"]
         if 2 * chunks * CHUNK_BYTES > mesh.arena_bytes:
             raise SettingsError(f"--size {size}: the agent's --memory must be at least twice that; use a smaller size")

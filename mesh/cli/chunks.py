@@ -11,7 +11,7 @@ import typer
 
 from kvmesh.cli import options
 from kvmesh.cli.files import read_space_and_chain
-from kvmesh.cli.options import SPACE, TOKENS, AgentSocket, AsJson, Keys, ModelName, SpaceFile, TokensFile
+from kvmesh.cli.options import SPACE, TOKENS, AgentSocket, AsJson, ConfigFile, Keys, ModelName, SpaceFile, TokensFile
 from kvmesh.cli.output import ERROR, counted, human_bytes, print_json, print_line, print_note
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.settings import parse_duration
@@ -36,6 +36,7 @@ def put(
     ] = None,
     label: Label = "",
     agent: AgentSocket = None,
+    config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> int:
     """Store chunks from a safetensors file on the local node."""
@@ -44,7 +45,7 @@ def put(
     namespace, chain = read_space_and_chain(tokens, space)
     from kvmesh.cli.chunkfile import open_chunks
 
-    with open_chunks(file, namespace, chain) as chunks, options.open_mesh(agent) as mesh:
+    with open_chunks(file, namespace, chain) as chunks, options.open_mesh(agent, config) as mesh:
         fills = {key: chunks.fill(index) for index, key in enumerate(chain[: chunks.chunks])}
         result = mesh.put(namespace, fills, pin=pin, ttl_s=ttl, label=label)
         node = mesh.node
@@ -83,6 +84,7 @@ def get(
         float, typer.Option(metavar="SECONDS", help="How long to wait for chunks from peers.")
     ] = GET_DEADLINE_DEFAULT_S,
     agent: AgentSocket = None,
+    config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> int:
     """Write a prompt's cached prefix to a safetensors file."""
@@ -91,7 +93,7 @@ def get(
     namespace, chain = read_space_and_chain(tokens, space)
     from kvmesh.cli.chunkfile import save_chunks
 
-    with options.open_mesh(agent) as mesh, mesh.get(namespace, chain, deadline_s=deadline) as hit:
+    with options.open_mesh(agent, config) as mesh, mesh.get(namespace, chain, deadline_s=deadline) as hit:
         count = hit.count
         reason = hit.reason
         why = ", ".join(dict.fromkeys(hit.missing))
@@ -135,6 +137,7 @@ class LocalChunks:
     model: ModelName = None
     key: Keys = None
     agent: AgentSocket = None
+    config: ConfigFile = None
     as_json: AsJson = False
 
     def change(self, done: str, do: Callable[[Mesh, list[bytes]], tuple[int, str]], *, shown: str = "") -> int:
@@ -145,7 +148,7 @@ class LocalChunks:
         `shown`: the verb for the text output; `done` by default.
         """
         select = options.read_chunks(self.tokens, self.space, self.key, self.model, changes=True)
-        with options.open_mesh(self.agent) as mesh:
+        with options.open_mesh(self.agent, self.config) as mesh:
             chain = select(mesh)
             count, problem = do(mesh, chain)
             node = mesh.node

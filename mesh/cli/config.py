@@ -1,4 +1,4 @@
-"""Reads the TOML file of ``--config``. Its settings have the names of the flags.
+"""Checks the TOML file's settings (`kvmesh.config_file`), which have the names of a node's flags.
 
     name = "n1"                      # for each command that has the flag
     join = ["10.0.0.1:7951"]
@@ -12,7 +12,6 @@ A name may have '-' or '_'. An unknown name is an error, so that a typo does not
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Sequence
 from dataclasses import fields
 from difflib import get_close_matches
@@ -22,14 +21,12 @@ from typing import Any
 import typer
 from typer.core import TyperGroup, TyperOption
 
-from kvmesh.cli.files import read_bytes
-from kvmesh.discovery.text import decode_text
+from kvmesh.config_file import NODE_COMMANDS, find_config, read_config
 from kvmesh.settings import NodeSettings
 from kvmesh.transport.errors import SettingsError
 
 Types = dict[str, tuple[type, ...]]
 """The types that each setting may have in the file."""
-COMMANDS = ("agent", "controller", "router")
 SPECIAL_TYPES: Types = {
     "http_port": (int, str),
     "memory": (str, int),
@@ -47,11 +44,12 @@ WORDS = {str: "a string", bool: "true or false", int: "an integer", float: "a nu
 
 def load(context: typer.Context, path: Path | None) -> Path | None:
     """The callback of ``--config``: the file's values become the defaults of the command's other flags."""
+    path = path or find_config()
     if path is not None and not context.resilient_parsing:
         assert context.parent is not None
         assert isinstance(context.parent.command, TyperGroup)
-        types = {name: _types(context.parent.command.commands[name].params) for name in COMMANDS}
-        command = "agent" if context.info_name == "doctor" else str(context.info_name)
+        types = {name: _types(context.parent.command.commands[name].params) for name in NODE_COMMANDS}
+        command = context.info_name if context.info_name in NODE_COMMANDS else "agent"  # doctor and run
         context.default_map = _read(path, command, types)
     return path
 
@@ -77,14 +75,8 @@ def _flag_types(flag: TyperOption) -> tuple[type, ...]:
 
 def _read(path: Path, command: str, types: dict[str, Types]) -> dict[str, Any]:
     """The settings for `command` in the file, by the names of its parameters. Raises `SettingsError`."""
-    try:
-        document = tomllib.loads(decode_text(read_bytes(path, flag="--config")))
-    except ValueError as error:
-        raise SettingsError(f"--config {path} is not TOML: {error}") from None
-    except RecursionError:
-        raise SettingsError(f"--config {path}: its lists are nested too deeply") from None
-
-    tables = {name: document.pop(name) for name in COMMANDS if isinstance(document.get(name), dict)}
+    document = read_config(path)
+    tables = {name: document.pop(name) for name in NODE_COMMANDS if isinstance(document.get(name), dict)}
     # One file may serve all commands, so the top level may have settings that only some of them take.
     settings = _checked(path, "", document, types["agent"] | types["router"])
     for name, table in tables.items():
@@ -148,14 +140,14 @@ def _describe_unknown(unknown: dict[str, Any], types: Types, *, is_top_level: bo
 
     known = ", ".join(name.replace("_", "-") for name in types)
     if is_top_level:
-        known += f", and the tables {' and '.join(f'[{name}]' for name in COMMANDS)}"
+        known += f", and the tables {' and '.join(f'[{name}]' for name in NODE_COMMANDS)}"
     verdict = "is not a setting" if len(unknown) == 1 else "are not settings"
     return f"{', '.join(unknown)} {verdict}; the settings are {known}"
 
 
 def _closest(written: str, types: Types, *, is_table: bool) -> str:
     """The valid name that is closest to a misspelt one; empty if none is close."""
-    candidates = COMMANDS if is_table else types
+    candidates = NODE_COMMANDS if is_table else types
     matches = get_close_matches(written.replace("-", "_"), candidates, 1)
     if not matches:
         return ""

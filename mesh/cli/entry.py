@@ -1,4 +1,5 @@
-"""Runs a command and returns its exit code. For an error, it prints one sentence on stderr.
+"""Runs a command and returns its exit code. For an error, it prints one sentence on stderr, and with
+``--json`` also as a document on stdout.
 
 The exit codes are those of grep: 0 found (or done), 1 nothing found, 2 an error. After a broken pipe or Ctrl-C, a
 command exits silently with the shell's usual code, 128 + the signal number. A traceback is printed only for a bug in
@@ -14,11 +15,13 @@ import re
 import signal
 import sys
 from collections.abc import Sequence
+from itertools import takewhile
 
 import typer
 
-from kvmesh.cli.output import ERROR, printable
+from kvmesh.cli.output import ERROR, print_json_error, printable
 from kvmesh.cli.stack_limit import restart_if_stack_is_large
+from kvmesh.config_file import NODE_COMMANDS
 from kvmesh.extras import needs
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.redaction import redacted, redacted_value
@@ -26,7 +29,6 @@ from kvmesh.transport.redaction import redacted, redacted_value
 INTERRUPTED = 128 + signal.SIGINT
 TERMINATED = 128 + signal.SIGTERM
 PIPE_CLOSED = 128 + signal.SIGPIPE
-NODE_COMMANDS = ("agent", "controller", "router")
 HELP_COLUMNS_MAX = 120
 """The maximum width of help output, in terminal columns."""
 
@@ -53,11 +55,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _drop_stdout()
         return PIPE_CLOSED
     except (KVMeshError, ModuleNotFoundError) as error:
-        return _fail(str(error))
+        return _fail(str(error), given)
     except typer.TyperException as error:
-        return _fail(_usage_sentence(error))
+        return _fail(_usage_sentence(error), given)
     except Exception as error:  # noqa: BLE001 - even a bug is reported in one line
-        return _fail_unexpectedly(error)
+        return _fail(_bug_sentence(error), given)
     return code
 
 
@@ -91,9 +93,16 @@ def _drop_service_variables() -> None:
             del os.environ[name]
 
 
-def _fail(sentence: str) -> int:
+def _fail(sentence: str, arguments: Sequence[str]) -> int:
     with contextlib.suppress(BrokenPipeError):
         typer.echo(f"kvmesh: {printable(' '.join(redacted(sentence).split()))}", err=True)
+
+    # The error may be in the arguments, so they are not parsed.
+    if "--json" in takewhile(lambda argument: argument != "--", arguments):
+        try:
+            print_json_error(sentence)
+        except OSError:
+            _drop_stdout()
     return ERROR
 
 
@@ -107,13 +116,13 @@ def _usage_sentence(error: typer.TyperException) -> str:
     return f"{message} See '{command} --help'."
 
 
-def _fail_unexpectedly(error: Exception) -> int:
+def _bug_sentence(error: Exception) -> str:
+    """The sentence for a bug. With ``KVMESH_DEBUG``, its traceback is printed first."""
     if os.environ.get("KVMESH_DEBUG"):
         import traceback
 
         traceback.print_exception(error)
-        return ERROR
-    return _fail(
+    return (
         f"internal error: {type(error).__name__}: {error}. This is a bug in kvmesh; KVMESH_DEBUG=1 shows the traceback."
     )
 

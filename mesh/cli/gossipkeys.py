@@ -1,6 +1,6 @@
 """``kvmesh keygen`` and ``kvmesh keys``: generate and rotate the cluster keys, which encrypt gossip.
 
-A rotation takes three commands: install the new key, use it, remove the old one. The nodes keep running meanwhile.
+A rotation has three steps: install the new key, use it, remove the old one. `kvmesh.cli.rotation` runs them all.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def keygen(
         document = {"key": text}
         sentence = text
     else:
-        _write_new(file, f"{text}\n")
+        write_new(file, f"{text}\n")
         document = {"file": str(file)}
         sentence = f"wrote cluster key {fingerprint} to {file}"
 
@@ -92,7 +92,7 @@ def _derived(cluster: Path, file: Path | None, what: str, derive: Callable[[byte
         document = {what.split()[-1]: text}
         sentence = text
     else:
-        _write_new(file, f"{text}\n")
+        write_new(file, f"{text}\n")
         document = {"file": str(file)}
         sentence = f"wrote {what} to {file}"
 
@@ -103,7 +103,7 @@ def _derived(cluster: Path, file: Path | None, what: str, derive: Callable[[byte
     return 0
 
 
-def _write_new(path: Path, text: str) -> None:
+def write_new(path: Path, text: str) -> None:
     """Write a new file that only its owner can read."""
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
@@ -125,7 +125,7 @@ def _write_new(path: Path, text: str) -> None:
 
 def keys(
     *,
-    operation: Annotated[str, typer.Argument(metavar="list|use|install|remove", help="The operation.")] = "list",
+    operation: Annotated[str, typer.Argument(metavar="list|rotate|install|use|remove", help="The operation.")] = "list",
     key: Annotated[
         str | None,
         typer.Argument(
@@ -133,13 +133,26 @@ def keys(
             help="The key in base64, or '-' to read it from stdin. For use and remove also its fingerprint.",
         ),
     ] = None,
+    ignore_down: Annotated[
+        bool, typer.Option("--ignore-down", help="Rotate without the nodes that are down, which locks them out.")
+    ] = False,
     cluster: ClusterFlags,
 ) -> int:
     """List or rotate the cluster keys on all nodes.
 
-    To rotate: install the new key, use it, then remove the old one. Each step runs on all live nodes; use and remove
-    change nothing if a node would be cut off. list shows fingerprints, never the keys.
+    rotate makes a new key, and replaces the old one on all nodes and in this host's key file, without a restart. It
+    stops while the old key is still valid if a node is down or cannot save the new one.
+
+    Its steps are install, use and remove, which you can also run one by one. Each runs on all live nodes; use and
+    remove change nothing if a node would be cut off. list shows fingerprints, never the keys.
     """
+    if operation == "rotate":
+        if key is not None:
+            raise SettingsError("kvmesh keys rotate makes the new key itself: give no KEY")
+        from kvmesh.cli.rotation import rotate
+
+        return rotate(cluster, ignore_down=ignore_down)
+
     wanted = _operation(operation)
     given = _key(wanted, key)
     with cluster.open() as client:
@@ -159,6 +172,8 @@ def keys(
         )
 
     _note_failures(document)
+    if wanted == "remove" and document["done"] and not cluster.as_json:
+        print_note("HTTP tokens and read-only keys of that key no longer work, such as Prometheus's")
     if failed:
         print_note(
             printable(
@@ -187,7 +202,7 @@ def _operation(text: str) -> Operation:
     for operation in OPERATIONS:
         if text == operation:
             return operation
-    raise SettingsError(f"kvmesh keys {redacted_value(text)!r}: use one of {', '.join(OPERATIONS)}")
+    raise SettingsError(f"kvmesh keys {redacted_value(text)!r}: use one of rotate, {', '.join(OPERATIONS)}")
 
 
 def _key(operation: str, text: str | None) -> bytes:

@@ -14,7 +14,7 @@ import typer
 from kvmesh.cli import options
 from kvmesh.cli.bench import GBIT_BYTES, MODELS, MODELS_DEFAULT
 from kvmesh.cli.node_flags import AgentNodeFlags, Config, OutputFlags
-from kvmesh.cli.options import AsJson
+from kvmesh.cli.options import AsJson, is_typed
 from kvmesh.cli.output import Column, counted, print_json, print_line, print_table
 from kvmesh.cli.peers import find_peer
 from kvmesh.cli.processes import AgentFlags
@@ -52,7 +52,7 @@ Pairs = Annotated[
 ]
 Controller = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", help="Check only the cluster, through the node at this mesh address."),
+    typer.Option(metavar="HOST[:PORT]", help="Check only the cluster, through the node at this mesh address."),
 ]
 
 DOCTOR_FLAGS_SHOWN = (
@@ -62,6 +62,7 @@ DOCTOR_FLAGS_SHOWN = (
 
 
 def doctor(
+    context: typer.Context,
     *,
     peer: Peer = None,
     gpu: Gpu = False,
@@ -75,11 +76,11 @@ def doctor(
 ) -> int:
     """Check this host and its cluster, and suggest fixes.
 
-    Pass any flags or --config that you would pass to the agent: doctor checks whether an agent would work with them.
-    On the host of a router or controller, pass --key-file. The exit code is 1 only for a problem of this host.
+    It reads the configuration and any flags as the agent would, and checks whether an agent would work with them. The
+    exit code is 1 only for a problem of this host.
 
-    Only --answers sends inference requests. It needs the cluster's --key-file, and any API key in the environment
-    variable KVMESH_ENGINE_API_KEY. Its exit code is 1 if answers change, and 2 if the check is not proven.
+    Only --answers sends inference requests. It needs the cluster key, and any API key in the environment variable
+    KVMESH_ENGINE_API_KEY. Its exit code is 1 if answers change, and 2 if the check is not proven.
     """
     if pair and not answers:
         raise SettingsError("--pair selects the engines of --answers: give both")
@@ -93,8 +94,8 @@ def doctor(
     if answers:
         from kvmesh.cli.doctor.answers import check_answers
 
-        socket = None if controller else agent_flags.socket
-        open_entry = partial(options.open_cluster_client, socket, controller, node.key_file)
+        socket = agent_flags.socket if is_typed(context, "socket") else None
+        open_entry = partial(options.open_cluster_client, socket, controller, node.key_file, config)
         return check_answers(open_entry, node.key_file, pair or (), as_json=output.as_json)
 
     if gpu:
@@ -103,9 +104,9 @@ def doctor(
         peer = with_default_port(peer, GOSSIP_PORT_DEFAULT)
         findings = [*_probe(peer, node.key_file, node.label), *_speed(peer, agent_flags.socket)]
     elif controller is not None:
-        findings = _cluster(controller, node.key_file)
+        findings = _cluster(controller, node.key_file, config)
     else:
-        findings = _host(node, agent_flags, output.log_level)
+        findings = _host(node, agent_flags, output.log_level, config)
 
     problems = sum(finding.status == "problem" for finding in findings)
     warnings = sum(finding.status == "warning" for finding in findings)
@@ -117,12 +118,12 @@ def doctor(
     return 1 if problems else 0
 
 
-def _host(node: AgentNodeFlags, agent_flags: AgentFlags, log_level: str) -> list[Finding]:
+def _host(node: AgentNodeFlags, agent_flags: AgentFlags, log_level: str, config: Path | None) -> list[Finding]:
+    from kvmesh.addresses import bind_address
     from kvmesh.cli.doctor.agent_settings import check_settings
     from kvmesh.cli.doctor.checks import examine
     from kvmesh.cli.doctor.finding import Finding
     from kvmesh.cli.doctor.local_router import with_local_router
-    from kvmesh.node.addresses import bind_address
 
     ports = parse_port(node.mesh_port), parse_port(node.gossip_port, flag="--gossip-port")
     socket = agent_flags.socket or socket_default()
@@ -141,14 +142,18 @@ def _host(node: AgentNodeFlags, agent_flags: AgentFlags, log_level: str) -> list
 
     if os.path.lexists(socket):  # an agent runs here, or has crashed
         return findings
-    return with_local_router(findings, bind_address(node.bind), settings.mesh_port, settings.key_file)
+
+    local = with_local_router(findings, bind_address(node.bind), settings.mesh_port, settings.key_file)
+    if local is findings and config is not None and settings.join:  # no node runs here
+        with contextlib.suppress(KVMeshError):  # the checks of the seeds and the key say why
+            findings += _cluster(None, settings.key_file, config)
+    return local
 
 
-def _cluster(address: str, key_file: Path | None) -> list[Finding]:
+def _cluster(address: str | None, key_file: Path | None, config: Path | None) -> list[Finding]:
     from kvmesh.cli.doctor.running import check_running
 
-    with options.open_cluster_client(None, address, key_file) as client:
-        client.nodes()  # a node that does not respond is an error, since nothing else is checked
+    with options.open_cluster_client(None, address, key_file, config) as client:
         return check_running(client, is_local=False)
 
 

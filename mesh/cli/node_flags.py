@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Annotated, Any
@@ -17,8 +17,8 @@ import typer
 
 from kvmesh.cli.config import load
 from kvmesh.cli.logs import LOG_FORMATS, start_logging
-from kvmesh.cli.options import AsJson
-from kvmesh.cli.output import ERROR, human_bytes, print_json, print_line
+from kvmesh.cli.options import AsJson, config_option
+from kvmesh.cli.output import ERROR, human_bytes, print_json, print_json_error, print_line
 from kvmesh.discovery.limits import MAP_ENTRIES_MAX
 from kvmesh.settings import (
     BULK,
@@ -34,6 +34,7 @@ from kvmesh.settings import (
     name_default,
     parse_http_port,
     parse_port,
+    parse_seeds,
     state_dir_default,
 )
 from kvmesh.transport.errors import KVMeshError, SettingsError
@@ -62,10 +63,7 @@ KeyFile = Annotated[
 MapEntries = Annotated[
     int, flag("--map-entries", metavar="N", help="Cluster index capacity in chunks; each takes 44 to 130 bytes.")
 ]
-Config = Annotated[
-    Path | None,
-    flag("--config", metavar="FILE", is_eager=True, callback=load, help="A TOML file of settings, named as the flags."),
-]
+Config = Annotated[Path | None, config_option(is_eager=True, callback=load)]
 
 
 @dataclass(frozen=True)
@@ -94,9 +92,9 @@ class NodeFlags:
         list[str] | None,
         flag(
             "--join",
-            metavar="HOST:PORT",
-            help="A peer's gossip address. Repeatable. A DNS name expands to all its addresses. "
-            "In the environment variable, separate addresses with spaces or commas.",
+            metavar="HOST[:PORT]",
+            help="A peer's gossip address, by default on port 7951. Repeatable. A DNS name expands to all its "
+            "addresses. In the environment variable, separate addresses with spaces or commas.",
         ),
     ] = None
     membership: Annotated[
@@ -160,7 +158,7 @@ class NodeFlags:
         return {field.name: getattr(self, field.name) for field in fields(self)} | {
             "name": self.name or f"{name_default()}{suffix}",
             "mesh_port": parse_port(self.mesh_port),
-            "join": split_addresses(self.join),
+            "join": parse_seeds(self.join, self.membership),
             "gossip_port": parse_port(self.gossip_port, flag="--gossip-port"),
             "http_port": parse_http_port(self.http_port),
             "advertise_mesh_port": parse_port(self.advertise_mesh_port, flag="--advertise-mesh-port", zero=OWN_PORT),
@@ -202,13 +200,10 @@ class OutputFlags:
             if self.log_format != "json":
                 raise
             logging.getLogger("kvmesh").critical("%s", error)
+            if self.as_json:
+                print_json_error(str(error))
             return ERROR
         return 0
-
-
-def split_addresses(texts: Sequence[str] | None) -> tuple[str, ...]:
-    """The addresses in a flag's values. Each value may have several, with spaces or commas between them."""
-    return tuple(address for text in texts or () for address in text.replace(",", " ").split())
 
 
 def print_ready(facts: dict[str, Any], *, as_json: bool) -> None:

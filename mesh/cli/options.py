@@ -7,7 +7,6 @@ Commands connect only through `open_cluster_client` and `open_mesh`, so tests ca
 from __future__ import annotations
 
 import functools
-import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass
 from inspect import Parameter, Signature, signature
@@ -18,8 +17,9 @@ import typer
 
 from kvmesh.cli.files import chain_of_tokens, read_chain, read_tokens
 from kvmesh.cli.output import print_note
-from kvmesh.settings import MESH_PORT_DEFAULT, parse_address, parse_port
-from kvmesh.transport.errors import AgentUnavailableError, SettingsError
+from kvmesh.config_file import client_settings
+from kvmesh.settings import MESH_PORT_DEFAULT, parse_address, socket_default, with_default_port
+from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
     from kvmesh.client.cluster import ClusterClient
@@ -34,6 +34,20 @@ SPACE = typer.Option(
     "--space", metavar="SPACE.json", help="The namespace: a JSON object with the fields of kvmesh.Namespace."
 )
 
+
+def config_option(**more: Any) -> Any:
+    """The flag ``--config``."""
+    return typer.Option(
+        "--config",
+        metavar="FILE",
+        envvar="KVMESH_CONFIG",
+        help="A TOML file of settings, named as the flags.",
+        show_default="~/.config/kvmesh/kvmesh.toml or /etc/kvmesh.toml",
+        **more,
+    )
+
+
+ConfigFile = Annotated[Path | None, config_option()]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document instead of text.")]
 
 AgentSocket = Annotated[
@@ -43,7 +57,7 @@ AgentSocket = Annotated[
         "--socket",
         metavar="SOCKET",
         readable=False,
-        help="The local agent's Unix socket. Default: $KVMESH_SOCKET, or else the agent's default socket.",
+        help="The local agent's Unix socket. Default: $KVMESH_SOCKET, that of --config, or the agent's default.",
     ),
 ]
 TokensFile = Annotated[Path | None, TOKENS]
@@ -66,7 +80,11 @@ class ClusterFlags:
     agent: AgentSocket = None
     controller: Annotated[
         str | None,
-        typer.Option("--controller", metavar="HOST:PORT", help="Query this controller (mesh port), not the agent."),
+        typer.Option(
+            "--controller",
+            metavar="HOST[:PORT]",
+            help="Query this node, of any role, at its mesh port. Default: this host's node, or a seed of --config.",
+        ),
     ] = None
     key_file: Annotated[
         Path | None,
@@ -74,15 +92,16 @@ class ClusterFlags:
             "--key-file",
             metavar="FILE",
             envvar="KVMESH_KEY_FILE",
-            help="The cluster key file or a read-only key file, for querying a controller.",
+            help="The cluster key file or a read-only key file, for querying another host's node.",
             show_default=False,
         ),
     ] = None
+    config: ConfigFile = None
     as_json: AsJson = False
 
     def open(self) -> ClusterClient:
-        """Connect to the agent or the controller."""
-        return open_cluster_client(self.agent, self.controller, self.key_file)
+        """Connect to a node."""
+        return open_cluster_client(self.agent, self.controller, self.key_file, self.config)
 
 
 def with_flag_groups(command: Command) -> Command:
@@ -113,51 +132,37 @@ def is_given(context: typer.Context, name: str) -> bool:
     return getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"
 
 
-def open_cluster_client(agent: Path | None, controller: str | None, key_file: Path | None = None) -> ClusterClient:
-    """Connect to the given agent or controller. By default, try this host's agent, then its other node."""
+def is_typed(context: typer.Context, name: str) -> bool:
+    """Whether a flag on the command line has set the parameter `name`."""
+    return getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"
+
+
+def open_cluster_client(
+    agent: Path | None, controller: str | None, key_file: Path | None = None, config: Path | None = None
+) -> ClusterClient:
+    """Connect to the given agent or node; by default to any node of the configured cluster."""
+    import kvmesh
+
     if agent is not None and controller is not None:
         raise SettingsError("--agent and --controller exclude each other: pass only one")
+    if agent is not None:
+        return kvmesh.connect(agent)
+
     if controller is not None:
-        parse_address(controller, flag="--controller")
-
-    from kvmesh.client import controller_client
-
-    socket = None if agent is None else str(agent)
-    try:
-        return controller_client.open_cluster_client(socket, controller, key_file)
-    except controller_client.WrongKeyError:
-        raise
-    except AgentUnavailableError as error:
-        if agent is not None or controller is not None:
-            raise
-        return _open_own_node(key_file, error)
+        parse_address(with_default_port(controller, MESH_PORT_DEFAULT), flag="--controller")
+    return kvmesh.connect_cluster(controller, key_file=key_file, config=config)
 
 
-def _open_own_node(key_file: Path | None, no_agent: AgentUnavailableError) -> ClusterClient:
-    """In the container of a router or a controller, the environment has that node's address."""
-    from kvmesh.client.controller_client import ControllerClient, WrongKeyError
-    from kvmesh.node.addresses import bind_address, reachable_address
-
-    if "--controller" not in str(no_agent):
-        no_agent = AgentUnavailableError(f"{no_agent}. To query another node, pass --controller HOST:PORT")
-    if "KVMESH_BIND" not in os.environ:
-        raise no_agent from None
-
-    port = parse_port(os.environ.get("KVMESH_MESH_PORT", str(MESH_PORT_DEFAULT)))
-    client = ControllerClient(reachable_address(bind_address(os.environ["KVMESH_BIND"]), port), key_file)
-    try:
-        client.nodes()
-    except AgentUnavailableError as error:
-        client.close()
-        raise (error if isinstance(error, WrongKeyError) else no_agent) from None
-    return client
-
-
-def open_mesh(agent: Path | None) -> Mesh:
+def open_mesh(agent: Path | None, config: Path | None = None) -> Mesh:
     """Connect to the local agent, for commands that read, store, pin or delete chunks."""
     import kvmesh
 
-    return kvmesh.connect(agent)
+    return kvmesh.connect(agent_socket(agent, config))
+
+
+def agent_socket(agent: Path | None, config: Path | None) -> Path:
+    """The local agent's socket: that of the flag, the environment or the configuration, or else the default one."""
+    return Path(agent or client_settings(config).socket or socket_default())
 
 
 def served(models: Mapping[str, Namespace], wanted: str | None) -> tuple[str, Namespace]:

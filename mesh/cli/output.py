@@ -19,6 +19,7 @@ import typer
 from kvmesh.cli.table_layout import GAP, FittedColumn, lay_out
 from kvmesh.cli.table_layout import NOTHING as NOTHING
 from kvmesh.cli.table_layout import Column as Column
+from kvmesh.transport.redaction import redacted
 from kvmesh.wording import counted as counted
 from kvmesh.wording import size_text
 
@@ -66,6 +67,11 @@ def print_json(document: Any, *, one_line: bool = False) -> None:
     # Escape DEL and the C1 control characters: `json` does not, and terminals interpret them.
     typer.echo(re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", text))
     sys.stdout.flush()
+
+
+def print_json_error(sentence: str) -> None:
+    """Print the document of a command that has failed. It has one line, like that of a node that is ready."""
+    print_json({"error": " ".join(redacted(sentence).split())}, one_line=True)
 
 
 def console() -> Console:

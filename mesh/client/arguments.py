@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvmesh.keys.parts import Part
 from kvmesh.protocol import messages as protocol
+from kvmesh.protocol.messages import REQUEST_ID_CHARS_MAX
 from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
@@ -54,3 +55,8 @@ def slice_numbers(part: Part | None) -> tuple[int, int, int, int] | None:
         return None
     byte_slice = part.slice
     return byte_slice.offset_bytes, byte_slice.run_bytes, byte_slice.stride_bytes, byte_slice.count
+
+
+def reported_id(request_id: str) -> str:
+    """A request's id as agents keep it. A client of the engine has chosen it, so it may be any text."""
+    return request_id[:REQUEST_ID_CHARS_MAX].encode(errors="replace").decode()

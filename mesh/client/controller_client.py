@@ -1,25 +1,22 @@
-"""The client of a controller, and the choice between a controller and the local agent.
+"""The client of any node, over its mesh port.
 
-Both answer the same queries with the same documents (`kvmesh.queries.query_handler`). Synchronous, one query at a time;
-for short-lived commands.
+A node answers there with the same documents as on an agent's socket (`kvmesh.queries.query_handler`). Synchronous, one
+query at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from kvmesh.client.cluster import ClusterClient
-from kvmesh.client.mesh import connect
 from kvmesh.discovery.gossip.keys import ROUNDS_MAX
 from kvmesh.discovery.gossip.wire.keyring import Keyring, read_private
 from kvmesh.discovery.limits import KEYS_ROUND_S
 from kvmesh.protocol import queries
-from kvmesh.settings import MESH_PORT_DEFAULT
 from kvmesh.transport import Transport, open_zmq
 from kvmesh.transport.access import READER_PREFIX, Access, ClusterKeys, ReadOnlyKey
 from kvmesh.transport.errors import AgentUnavailableError, ProtocolError, UnreachableError
@@ -28,43 +25,6 @@ from kvmesh.user_key import user_key_for
 
 PEER_HAS_NO_KEY: Final = "the peer has none"
 """In the transport's error."""
-
-
-def open_cluster_client(
-    agent: str | None = None, controller: str | None = None, key_file: Path | None = None
-) -> ClusterClient:
-    """Connect to an agent or a controller. If neither is given, try the default agent, then the default controller.
-
-    `agent`: the path of the agent's Unix socket.
-    `controller`: the controller's address, as ``HOST:PORT``.
-    `key_file`: the cluster key or a read-only key, for a controller that was started with ``--key-file``.
-
-    Raises `AgentUnavailableError` if none responds.
-    """
-    if controller is not None:
-        return ControllerClient(controller, key_file)
-    if agent is not None:
-        return connect(agent)
-
-    try:
-        return connect()
-    except AgentUnavailableError as error:
-        if "KVMESH_SOCKET" in os.environ:
-            raise  # the user has named an agent: a response from another process would only mislead
-
-        address = f"127.0.0.1:{MESH_PORT_DEFAULT}"
-        client = ControllerClient(address, key_file)
-        try:
-            client.nodes()
-        except WrongKeyError:
-            client.close()
-            raise
-        except AgentUnavailableError:
-            client.close()
-            raise AgentUnavailableError(
-                f"{error}. No controller responds at {address} either: pass --agent SOCKET or --controller HOST:PORT"
-            ) from error
-        return client
 
 
 class WrongKeyError(AgentUnavailableError):
@@ -93,6 +53,8 @@ class ControllerClient(ClusterClient):
         timeout_s = CALL_TIMEOUT_S
         if isinstance(query, queries.PurgeQuery):
             timeout_s += queries.PURGE_STEP_S
+        if isinstance(query, queries.DrainNodeQuery):  # the node may forward it
+            timeout_s += CALL_TIMEOUT_S
         if isinstance(query, queries.KeysQuery):
             timeout_s += ROUNDS_MAX * KEYS_ROUND_S
 
@@ -107,7 +69,7 @@ class ControllerClient(ClusterClient):
                 raise WrongKeyError(f"{self._address} {self._wrong_key(why)}") from None
             detail = f" ({why})" if why else ""
             raise AgentUnavailableError(
-                f"no response from {self._address}{detail}: start `kvmesh controller`, or pass its mesh address"
+                f"no response from {self._address}{detail}: name a node that runs, with its mesh port"
             ) from None
 
         document: dict[str, Any] = msgspec.json.decode(response)

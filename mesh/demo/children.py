@@ -24,6 +24,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from kvmesh.config_file import NO_CONFIG
 from kvmesh.settings import SOCKET_PATH_BYTES_MAX, TEMPORARY_DIR
 from kvmesh.transport.errors import KVMeshError
 
@@ -34,7 +35,8 @@ _ENVIRONMENT = {"OMP_WAIT_POLICY": "passive"}
 """Additional environment variables of the children. By default OpenMP's threads wait for each other in a busy loop.
 That is a little faster on an idle machine, but many times slower if another program needs a core, as on a laptop."""
 _INHERITED_SETTINGS = ("KVMESH_CACHE", "KVMESH_DEBUG", "KVMESH_PLAIN")
-"""The children get no other ``KVMESH_*`` variable: with those they would join the user's cluster, or open its disks."""
+"""The children get no other ``KVMESH_*`` variable, and no configuration file: with those they would join the user's
+cluster, or open its disks."""
 _FOLDER_PREFIX = "kvmesh-demo-"
 _SOCKET_NAME_BYTES = 40
 """What the folder's name and a socket's name add to the path of the temporary directory, at most."""
@@ -81,7 +83,7 @@ class Child:
             document = self._documents.get(timeout=timeout_s)
         except queue.Empty:
             return None
-        if document is None:
+        if document is None or document.keys() == {"error"}:  # a command that fails also logs why
             self._documents.put(None)
             raise self._ended()
         return document
@@ -156,7 +158,7 @@ class Children:
         variables = {
             name: value for name, value in os.environ.items() if name in kept or not name.startswith("KVMESH_")
         }
-        self._environment = _ENVIRONMENT | variables
+        self._environment = _ENVIRONMENT | variables | {"KVMESH_CONFIG": str(NO_CONFIG)}
 
         fits_sockets = len(os.fsencode(tempfile.gettempdir())) + _SOCKET_NAME_BYTES <= SOCKET_PATH_BYTES_MAX
         self.folder = Path(tempfile.mkdtemp(prefix=_FOLDER_PREFIX, dir=None if fits_sockets else TEMPORARY_DIR))

@@ -12,7 +12,7 @@ from typing import Any
 
 import kvmesh
 from kvmesh.client.cluster import ClusterClient
-from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.client.controller_client import ControllerClient
 from kvmesh.demo.account import UnderWay
 from kvmesh.demo.children import POLL_S, Child, Children, DemoError, wait_for
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
@@ -85,7 +85,7 @@ class Cluster:
             engine.send({"do": "serve"})
             engine.expect(READY_S)
 
-        with open_cluster_client(controller=str(ready["mesh_address"]), key_file=self.key_file) as client:
+        with ControllerClient(str(ready["mesh_address"]), key_file=self.key_file) as client:
             if wait_for(lambda: _engines_up(client) == len(self.engines), READY_S) is None:
                 raise DemoError(f"the router has not found both engines within {READY_S:g} s")
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from rich.console import Console
 
-from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.client.controller_client import ControllerClient
 from kvmesh.demo.account import Narrator, seconds
 from kvmesh.demo.children import Children, handle_signals
 from kvmesh.demo.cluster import Cluster
@@ -88,7 +88,7 @@ def _start(children: Children, account: Narrator, given: Path | None, *, has_web
 
 
 def _show(cluster: Cluster, account: Narrator) -> dict[str, Any]:
-    with open_cluster_client(controller=cluster.controller_address, key_file=cluster.key_file) as client:
+    with ControllerClient(cluster.controller_address, key_file=cluster.key_file) as client:
         story = Story(cluster, client, account, cluster.model_name)
         story.run()
 

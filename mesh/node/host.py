@@ -6,6 +6,7 @@ listed: nothing here fails because a machine lacks something. Knows nothing of a
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
 from collections import Counter
@@ -19,6 +20,8 @@ from kvmesh.node.memory import host_memory_now, read_text
 
 META_TEXT_BYTES_MAX = 64
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+DRM = Path("/sys/class/drm")
+"""AMD's driver shows the memory of each GPU here (Linux, ``amdgpu_vram_mgr.c``)."""
 TIMES = "\N{MULTIPLICATION SIGN}"
 BRANDS = ("NVIDIA", "Tesla", "GeForce", "Quadro")
 
@@ -106,6 +109,18 @@ def nvidia_gpus(nvml: Any = pynvml) -> tuple[str, tuple[Gpu, ...]]:
         # NVML is reference-counted, so this does not shut it down for an engine in the same process.
         nvml.nvmlShutdown()
     return driver, tuple(gpu for gpu in gpus if gpu is not None)
+
+
+def gpu_memory_bytes(nvml: Any = pynvml) -> int:
+    """The memory of all NVIDIA and AMD GPUs of this host. GPUs that share the host's memory count as none."""
+    total = sum(int(read_text(path) or 0) for path in DRM.glob("renderD*/device/mem_info_vram_total"))
+    with contextlib.suppress(nvml.NVMLError), contextlib.ExitStack() as stack:
+        nvml.nvmlInit()
+        stack.callback(nvml.nvmlShutdown)
+        for index in range(nvml.nvmlDeviceGetCount()):
+            with contextlib.suppress(nvml.NVMLError):
+                total += int(nvml.nvmlDeviceGetMemoryInfo(nvml.nvmlDeviceGetHandleByIndex(index)).total)
+    return total
 
 
 def _gpu(nvml: Any, index: int) -> Gpu | None:

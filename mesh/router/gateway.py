@@ -34,7 +34,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from envoy.service.ext_proc.v3 import external_processor_pb2 as ext_proc
 from grpc_health.v1 import health_pb2 as health
 
-from kvmesh.node.addresses import bind_address, join_host_port
+from kvmesh.addresses import bind_address, join_host_port
 from kvmesh.router import stored_responses
 from kvmesh.router.bodies import BODY_BYTES_MAX, Body
 from kvmesh.router.control import NODE_HEADER, Call, is_control

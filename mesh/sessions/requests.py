@@ -76,10 +76,13 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
         chunk_tokens=wanted.chunk_tokens,
         prompt_tokens=tokens,
         last_key=keys[-1] if keys else b"",
+        request_id=report.request_id,
+        wait_s=report.wait_s,
     )
     record.label = context.local.held.provenance.shown.of_prompt(keys)
 
     served_as = "" if space is None else context.local.held.provenance.name_of(space.model, space.revision)
+    record.served_as = served_as
     context.local.usage.count_request(record, keys, wanted, rate or context.local.engines.rate(now), served_as)
     if kind == "request":
         context.local.tenants.count_request(wanted.space_id, tokens)

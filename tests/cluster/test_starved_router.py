@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 import kvmesh
-from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.client.controller_client import ControllerClient
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE
 from tests.support.cluster import Cluster
@@ -73,7 +73,7 @@ async def send_requests(url):
 def test_router_with_a_twentieth_of_a_core_serves_all_requests(tmp_path):
     with Cluster(tmp_path) as cluster, LocalAgents(tmp_path) as loop, contextlib.ExitStack() as stack:
         router = cluster.router("r", flags=["--port", "0"])
-        client = stack.enter_context(open_cluster_client(None, router.address, None))
+        client = stack.enter_context(ControllerClient(router.address))
         for name in "ab":
             engine = loop.run(StubEngine(name).__aenter__())
             stack.callback(lambda engine=engine: loop.run(engine.stop()))

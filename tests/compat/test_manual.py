@@ -30,7 +30,7 @@ CHANGED = {
     "second_copies_held_bytes",
     "second_copy_bytes",
 }
-NEW_DEFAULTS = {"--key-file", "--transports"}
+NEW_DEFAULTS = {"--config", "--key-file", "--port", "--transports"}
 CLI = typer.main.get_command(app)
 
 
@@ -101,6 +101,7 @@ def test_flags_have_their_defaults_and_variables(manual):
     """``make check`` keeps today's page equal to the code. A flag with a variable is also a name in the TOML file."""
     released = flag_rows(manual / "docs/cli.md")
     today = flag_rows(old.ROOT / "docs/cli.md")
+    today |= {(flag, title): today.get((flag, "Common flags")) for flag, title in released.keys() - today.keys()}
 
     assert_kept(released, lambda *row: today[row]["variable"] == released[row]["variable"])
     assert_kept(released, lambda *row: today[row]["default"] == released[row]["default"] or row[0] in NEW_DEFAULTS)

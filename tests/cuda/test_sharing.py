@@ -1,8 +1,6 @@
 """Tiny models with a real forward pass: a hit from a peer gives the log probabilities of a hit in vLLM's own cache."""
 
 import json
-import re
-import shlex
 import string
 import urllib.request
 
@@ -13,7 +11,8 @@ from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import Split
 from transformers import PreTrainedTokenizerFast
 
-from tests.cuda.hosts import PHYSICAL_GPUS, ROOT, prompt
+from kvmesh.cli.launch.engines import engine_command
+from tests.cuda.hosts import PHYSICAL_GPUS, prompt
 from tests.support.http_errors import ignoring_failure
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -36,10 +35,8 @@ def tiny(make, folder):
 
 
 def readme_flags():
-    command = re.search(
-        r"^vllm serve MODEL --port 8000 (.*?)```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL
-    )
-    return shlex.split(command[1].replace("\\\n", ""))
+    """What the README's `kvmesh run` adds to vLLM's command."""
+    return engine_command(["vllm", "serve"]).words("0.0.0.0")[2:]
 
 
 def is_ready(router):

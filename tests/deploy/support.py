@@ -48,6 +48,7 @@ def settings_of(
     with monkeypatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("KVMESH_")]:
             patch.delenv(name)
+        patch.setenv("KVMESH_CONFIG", os.devnull)
         for name, value in environment.items():
             patch.setenv(name, value)
         for module in ("kvmesh.node.agent_process", "kvmesh.node.controller", "kvmesh.router.process"):

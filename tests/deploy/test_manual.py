@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 
+from kvmesh.cli.launch.engines import engine_command
 from kvmesh.settings import parse_size
 from tests.deploy.support import DEPLOY, ROOT, environment_of, settings_of
 
@@ -63,22 +64,25 @@ def test_compose_engine_keeps_its_state_and_has_time_to_finish_its_requests(name
     assert shutdown_timeout_s(" ".join(engine["entrypoint"])) < grace_s(engine)
 
 
+def test_compose_router_keeps_its_port(monkeypatch):
+    assert settings_of(monkeypatch, shlex.split(SERVICES["router"]["command"]), environment_of("image")).port == 8000
+
+
 @pytest.mark.parametrize("name", ["agent", "router"])
 def test_compose_waits_for_a_node_to_shut_down(name, monkeypatch):
     settings = settings_of(monkeypatch, shlex.split(SERVICES[name]["command"]), environment_of("image"))
     assert settings.shutdown_s < grace_s(SERVICES[name])
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/vllm.md", "docs/disaggregation.md"])
-def test_vllm_commands_have_a_shutdown_timeout(page):
-    commands = re.findall(r"^vllm serve .*", (ROOT / page).read_text(), re.MULTILINE)
+def test_vllm_commands_have_a_shutdown_timeout():
+    commands = re.findall(r"^vllm serve .*", (ROOT / "docs/vllm.md").read_text(), re.MULTILINE)
+    commands.append(shlex.join(engine_command(["vllm", "serve", "MODEL"]).words("0.0.0.0")))
     assert [shutdown_timeout_s(command) for command in commands]
 
 
 @pytest.mark.parametrize(
     ("path", "gpus", "gpu"),
     [
-        ("README.md", 1, "80 GB"),
         ("docs/deployment.md", 1, "80 GB"),
         ("deploy/compose.yaml", 2, "48 GB"),
         ("deploy/kubernetes.yaml", 1, "48 GB"),

@@ -25,6 +25,7 @@ ROOT = Path(__file__).parents[2]
 PACKAGE_FOLDERS = ("mesh", "transport", "discovery")
 FOLDERS = (*PACKAGE_FOLDERS, "tests", "benchmarks", "examples", "deploy", "docs")
 COMMANDS = {command.name for command in (*app.registered_commands, *app.registered_groups)}
+CONFIG_FILE = "kvmesh.toml"
 FOREIGN = ("vllm/", "sglang/")
 """Prefixes of paths in the engines' repositories, which docstrings may name and which are not checked."""
 
@@ -102,7 +103,7 @@ def anchors(page: Path) -> set[str]:
 def wrong_names(project: Project, text: str) -> Iterator[Fault]:
     """Yield an error for each kvmesh module or file that `text` mentions but that does not exist."""
     for found in MODULE.finditer(text):
-        if not project.has_module(found[0]):
+        if found[0] != CONFIG_FILE and not project.has_module(found[0]):
             yield found.start(), f"there is no {found[0]}"
     for found in FILE.finditer(text):
         if not found[0].startswith(FOREIGN) and not project.has_file(found[0]):

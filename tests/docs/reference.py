@@ -39,9 +39,10 @@ CONNECTOR_METHODS = [
 ]
 """The methods of `Mesh` that only an engine's connector needs."""
 CLI_INTRODUCTION = """\
-Every command takes `--json`, and then prints one JSON document. Exit codes: 0 found or done, 1 nothing found, 2 an
-error. A flag overrides its environment variable, which overrides the [TOML file](deployment.md#configuration).
-That file takes the flags of `agent`, `controller` and `router` by their names (`mesh-port`), except `--config`."""
+Every command takes `--json`, and then prints one JSON document; after an error, that is `{"error": "…"}`. Exit codes:
+0 found or done, 1 nothing found, 2 an error. A flag overrides its environment variable, which overrides the
+[TOML file](deployment.md#configuration). That file takes the flags of `agent`, `controller` and `router` by their names
+(`mesh-port`), except `--config`. Other commands find the cluster by it."""
 API_INTRODUCTION = """\
 ```python
 import kvmesh
@@ -168,7 +169,7 @@ def api_page() -> Iterator[str]:
     from kvmesh.engines import transformers
 
     errors = [getattr(kvmesh, name) for name in kvmesh.__all__ if name.endswith("Error")]
-    first = ["connect", "Mesh", "Hit", "Namespace"]
+    first = ["connect", "Mesh", "Hit", "Namespace", "connect_cluster", "ClusterClient"]
     yield from ("# Python API", API_INTRODUCTION)
     for name in dict.fromkeys([*first, *kvmesh.__all__]):
         if getattr(kvmesh, name) not in errors:
@@ -202,6 +203,10 @@ def object_section(name: str, value: Any) -> Iterator[str]:
             yield prose(value.__init__.__doc__)
 
     classes = [cls for cls in value.__mro__ if cls.__module__.startswith("kvmesh")]
+    if value is kvmesh.Mesh:
+        yield "It also has all methods of [`ClusterClient`](#kvmeshclusterclient)."
+        classes.remove(kvmesh.ClusterClient)
+
     members = {key: inspect.getattr_static(value, key) for cls in classes for key in vars(cls) if key[0] != "_"}
     attributes = {key: text for cls in classes for key, text in attribute_docstrings(cls)}
     attributes |= {

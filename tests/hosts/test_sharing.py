@@ -3,6 +3,7 @@ the cluster key. A third host has no key."""
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import time
@@ -111,7 +112,7 @@ def a_host_without_the_key_sees_nothing(mesh: ThreeAgents) -> None:
     for question in ("nodes", "map"):
         asked = mesh.ask_from_c(question)
         assert asked.returncode == 2, asked
-        assert not asked.stdout
+        assert json.loads(asked.stdout).keys() == {"error"}
     with kvmesh.connect(mesh.c.socket) as view:
         assert [node["name"] for node in view.nodes()["nodes"]] == ["c"]
         assert [(node["name"], node["chunks"]) for node in view.map()["nodes"]] == [("c", 0)]
@@ -141,12 +142,10 @@ def a_host_gets_another_address(mesh: ThreeAgents, requests: Requests) -> None:
 
 
 def the_key_is_changed(mesh: ThreeAgents, requests: Requests) -> None:
-    old, new = (mesh.first_key.read_text().strip(), mesh.run("keygen").strip())
     look = ("nodes", "--key-file", str(mesh.first_key))
     assert mesh.ask_from_c(*look).returncode == 0, "host c with a copy of the key may look"
     began = time.monotonic()
-    for operation, key in (("install", new), ("use", new), ("remove", old)):
-        mesh.run("keys", operation, key, "--agent", str(mesh.a.socket))
+    mesh.run("keys", "rotate", "--agent", str(mesh.a.socket))
     changed = time.monotonic()
     shared_s = requests.wait_shared(changed)
     assert mesh.ask_from_c(*look).returncode == 2, "the old key still opens"

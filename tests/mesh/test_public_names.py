@@ -13,6 +13,7 @@ def test_public_api_matches_the_expected_list_and_has_docstrings() -> None:
         "AgentUnavailableError",
         "CallerError",
         "ChunkTooLargeError",
+        "ClusterClient",
         "CorruptChunkError",
         "Hit",
         "KVMeshError",
@@ -33,6 +34,7 @@ def test_public_api_matches_the_expected_list_and_has_docstrings() -> None:
         "UnsupportedModelError",
         "VersionMismatchError",
         "connect",
+        "connect_cluster",
     ]
     assert all(getattr(kvmesh, name).__doc__ for name in kvmesh.__all__)
     with pytest.raises(AttributeError, match="no attribute 'conect'"):

@@ -35,18 +35,17 @@ for n in 1 2; do
 done
 
 on() {
-  KVMESH_SOCKET=$PWD/$1.sock XDG_STATE_HOME=$PWD/$1 nsenter --net=/run/netns/$1 unshare --uts bash -ec "hostname $1; $2"
+  KVMESH_SOCKET=$PWD/$1.sock XDG_STATE_HOME=$PWD/$1 XDG_CONFIG_HOME=$PWD KVMESH_CONFIG= KVMESH_MEMORY=256MiB \
+    nsenter --net=/run/netns/$1 unshare --uts bash -ec "hostname $1; $2"
 }
 
 on node1 "$ONCE"
-for node in node1 node2; do on $node "$AGENT" >$node.agent.log 2>&1 & done
-until [ "$(on node2 'kvmesh nodes' 2>/dev/null | grep -c alive)" = 2 ]; do sleep 1; done
-
 for node in node1 node2; do on $node "$SERVER" >$node.log 2>&1 & done
 for node in node1 node2; do
   until grep -q "$SIGN1" $node.log && grep -q "$SIGN2" $node.log; do kill -0 $!; sleep 1; done
 done
 
+until grep -q 'this engine serves' node2.log; do sleep 1; done
 on node2 "$HIT"
 on node2 'kvmesh nodes'
 """
@@ -54,12 +53,10 @@ on node2 'kvmesh nodes'
 
 def steps_of(page, model):
     """The page's commands, by their names in `SCRIPT`."""
-    agents, server, hit = re.findall(r"^```\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
-    *once, agent = agents.replace("\\\n", "").splitlines()
+    once, server, _added_flags, hit = re.findall(r"^```\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     signs = re.search(r'have logged "(.*?)" and "(.*?)"', page)
     return {
-        "ONCE": "\n".join(once),
-        "AGENT": agent.replace("128GiB", "256MiB"),
+        "ONCE": once,
         "SERVER": server.replace("MODEL", str(model)),
         "SIGN1": signs[1],
         "SIGN2": signs[2],

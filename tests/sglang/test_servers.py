@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.client.controller_client import ControllerClient
 from kvmesh.keys.prompts import prompt_chain
 from kvmesh.prompts.body import CHAT, COMPLETIONS, PATHS, RESPONSES
 from kvmesh.routing.loads import LOAD_FRESH_S
@@ -220,7 +220,7 @@ def test_later_turns_are_routed_by_the_keys_that_the_engine_reports(lab, path, m
     """SGLang itself refuses an unknown name in ``/v1/responses`` (``openai/serving_responses.py``)."""
 
     def stats():
-        with open_cluster_client(None, lab.router_address, None) as client:
+        with ControllerClient(lab.router_address) as client:
             return client.stats()["router"]
 
     before = stats()

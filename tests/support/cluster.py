@@ -112,7 +112,8 @@ class Process:
         if not self.alive:
             raise AssertionError(f"{self.name} ended with {self._process.returncode}; its log:\n{self._log_end()}")
         with contextlib.suppress(json.JSONDecodeError):  # the startup JSON is not fully written yet
-            return dict(json.loads(self._out.read_text()))
+            document = dict(json.loads(self._out.read_text()))
+            return {} if "error" in document else document
         return {}
 
     def _wait(self, condition: Any, timeout_s: float, what: str) -> Any:

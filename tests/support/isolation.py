@@ -39,6 +39,7 @@ def isolate_environment(environment: MutableMapping[str, str] = os.environ) -> N
         if is_users_setting or name in TERMINAL_SETTINGS or name.lower() in PLAIN_PROXIES:
             del environment[name]
     environment["KVMESH_SOCKET"] = NO_AGENT
+    environment["KVMESH_CONFIG"] = os.devnull
 
     direct = [*environment.get("no_proxy", environment.get("NO_PROXY", "")).split(","), *LOOPBACK]
     environment["no_proxy"] = environment["NO_PROXY"] = ",".join(dict.fromkeys(filter(None, direct)))

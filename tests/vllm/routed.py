@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from typing import NamedTuple
 
-from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.client.controller_client import ControllerClient
 from kvmesh.prompts.body import PATHS
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
@@ -112,7 +112,7 @@ class Routed(NamedTuple):
     router: object
 
     def stats(self):
-        with open_cluster_client(None, self.router.address, None) as client:
+        with ControllerClient(self.router.address) as client:
             return client.stats()["router"]
 
     def kvmesh(self, *words):

@@ -3,7 +3,7 @@
 from random import Random
 
 from benchmarks.serving.model import tiny_model
-from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.client.controller_client import ControllerClient
 from tests.mesh.breaks.clients import said, text, tool
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
@@ -35,7 +35,7 @@ def test_router_reports_break_from_dropped_reasoning_and_sort_tools_keeps_hits(t
         agent, rng = cluster.agent("a", memory="1GiB"), Random(1)
         start(servers, agent, "a", f"--chat-template={tmp_path}/template").wait_ready()
         router, client = router_of(cluster, agent, "--sort-tools")
-        with client, open_cluster_client(None, router.address, None) as view:
+        with client, ControllerClient(router.address) as view:
             wait_until(lambda: view.stats()["router"]["engines"], 30, "it knows the engine")
             orderly, shuffled = hits("orderly", False), hits("shuffled", True)
             chat = [said("user", text(rng, 300)), said("assistant", f"<think>{text(rng, 500)}</think>Looking.")]

@@ -11,8 +11,9 @@ from contextlib import closing, suppress
 import openai
 import pytest
 
+import kvmesh
 from benchmarks.serving.model import tiny_model
-from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.client.controller_client import ControllerClient
 from kvmesh.protocol.queries import LoadQuery
 from kvmesh.routing.loads import LOAD_FRESH_S
 from kvmesh.routing.parameters import DEFAULT
@@ -30,7 +31,7 @@ def wait_for_two(router):
     def engines():
         return [(engine["state"], engine["base_models"]) for engine in client.stats()["router"]["engines"]]
 
-    with open_cluster_client(None, router.address, None) as client:
+    with ControllerClient(router.address) as client:
         wait_until(lambda: engines() == [("up", ["m"])] * 2, 300, "two serve the model")
 
 
@@ -52,7 +53,7 @@ def test_idle_engine_shuts_down_without_leaving_routed_requests_hanging(tmp_path
                 return client.completions.create(model="m", prompt=[1, 2, 3], max_tokens=1, timeout=60)
 
         def problems():
-            with open_cluster_client(str(agent.socket)) as mesh:
+            with kvmesh.connect(agent.socket) as mesh:
                 return [(problem["cause"], problem["severity"]) for problem in mesh.problems()]
 
         with client, ThreadPoolExecutor(1) as threads:
@@ -63,7 +64,7 @@ def test_idle_engine_shuts_down_without_leaving_routed_requests_hanging(tmp_path
             wait_until(lambda: not ask() and stopping.done(), 150, "it has stopped", every_s=0.1)
             stopping.result()
 
-        with open_cluster_client(str(agent.socket)) as mesh:
+        with kvmesh.connect(agent.socket) as mesh:
             [[engine]] = [node["engines"] for node in mesh.nodes()["nodes"] if node["name"] == "a"]
         assert engine["stopped"]
         assert problems() == []
@@ -121,7 +122,7 @@ def clearly_faster_rank(agent):
                 rates[str(report.get("rank", 0))] = report["prefill_tokens_per_s"]
         return len(rates) == 2
 
-    with open_cluster_client(str(agent.socket)) as client:
+    with kvmesh.connect(agent.socket) as client:
         wait_until(have_both_reported, 30, "both ranks have reported")
     time.sleep(LOAD_FRESH_S)  # a router keeps an agent's earlier response for so long
 

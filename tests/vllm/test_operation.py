@@ -12,7 +12,7 @@ import pytest
 
 import kvmesh
 from benchmarks.serving.model import tiny_model
-from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.client.controller_client import ControllerClient
 from kvmesh.protocol.engine_report import STALL_S
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
@@ -71,7 +71,7 @@ def test_engine_whose_connector_refuses_gets_requests_and_doctor_says_why(fleet)
         with urllib.request.urlopen(request, timeout=180) as response:
             return response.headers["x-kvmesh-node"]
 
-    with open_cluster_client(None, fleet.router.address, None) as router:
+    with ControllerClient(fleet.router.address) as router:
         wait_until(
             lambda: [row["state"] for row in router.stats()["router"]["engines"]] == ["up"] * 2, 60, "both are up"
         )

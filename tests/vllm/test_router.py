@@ -19,7 +19,7 @@ import pytest
 import kvmesh
 from benchmarks.serving.model import tiny_model
 from kvmesh.client.cluster import ClusterClient
-from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.client.controller_client import ControllerClient
 from kvmesh.routing.loads import LOAD_FRESH_S
 from tests.support.chunks import SPACE
 from tests.support.cluster import Cluster, Process
@@ -80,7 +80,7 @@ def mesh(engines: Engines, model: str) -> Iterator[RoutedEngines]:
     url = f"http://{router.ready['proxy_address']}/v1"
     with (
         openai.OpenAI(base_url=url, api_key="none", max_retries=0) as client,
-        open_cluster_client(None, router.address, None) as view,
+        ControllerClient(router.address) as view,
     ):
         wait_until(lambda: model in _models(client), 20, "the router has heard of the engines")
         yield RoutedEngines(agents, {"a": engines.a, "b": engines.b}, client, model, view)

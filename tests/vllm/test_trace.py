@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 import kvmesh
-from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.client.controller_client import ControllerClient
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -44,7 +44,7 @@ def site(tmp_path_factory):
 
 
 def wait_for_engine(router):
-    with open_cluster_client(None, router.address, None) as client:
+    with ControllerClient(router.address) as client:
         wait_until(
             lambda: [engine["state"] for engine in client.stats()["router"]["engines"]] == ["up"], 60, "it is up"
         )

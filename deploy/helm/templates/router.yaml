@@ -39,6 +39,7 @@ spec:
           {{- end }}
           args: {{ concat (list "router" "--gateway-port=9002") .Values.router.extraArgs | toJson }}
           env:
+            - {name: KVMESH_PORT, value: "8000"}
             - {name: KVMESH_SHUTDOWN_S, value: "{{ int .Values.router.shutdownSeconds }}"} # for responses in flight
             - {name: KVMESH_ACCESS_LOG, value: "{{ .Values.router.accessLog }}"}
             {{- include "kvmesh.env" . | nindent 12 }}

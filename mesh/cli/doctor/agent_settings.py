@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
+from kvmesh.addresses import bind_address
 from kvmesh.cli.doctor import probe
 from kvmesh.cli.doctor.disks import check_file_system, check_folder
 from kvmesh.cli.doctor.endpoints import why_taken
 from kvmesh.cli.doctor.finding import Finding
 from kvmesh.client.engine_api import Engine
+from kvmesh.discovery.gossip.visitor import TIMEOUT_S
 from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint
-from kvmesh.node.addresses import bind_address
 from kvmesh.settings import GOSSIP_PORT_DEFAULT, AgentSettings, has_slots, parse_address, parse_disk
 from kvmesh.transport.errors import CallerError, SettingsError, UnreachableError
 from kvmesh.user_key import user_key_for
@@ -26,7 +28,9 @@ def check_settings(settings: AgentSettings, *, agent_runs: bool) -> Iterator[Fin
     host = bind_address(settings.bind)
     try:
         settings.check_bind(host)
-        if settings.key_file is not None:
+        if settings.key_file is not None and agent_runs and _is_forbidden(settings.key_file):
+            yield Finding("cluster key", "note", f"not checked: this user may not read {settings.key_file}")
+        elif settings.key_file is not None:
             keyring = Keyring.load(settings.key_file)
             yield Finding("cluster key", "ok", f"{settings.key_file}: {key_fingerprint(keyring.primary)}")
         elif not settings.insecure:
@@ -54,9 +58,18 @@ def check_settings(settings: AgentSettings, *, agent_runs: bool) -> Iterator[Fin
             yield Finding("join", finding.status, finding.what, finding.advice)
 
 
+def _is_forbidden(path: Path) -> bool:
+    """As for an engine's user, if the agent is a service with a user of its own."""
+    try:
+        path.open("rb").close()
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
+
+
 def _check_engine(url: str) -> Finding:
     try:
-        Engine(url).ask("/health", timeout_s=probe.TIMEOUT_S)
+        Engine(url).ask("/health", timeout_s=TIMEOUT_S)
     except UnreachableError as error:
         return Finding("--engine", "warning", str(error), "start the engine, or correct the URL")
     except CallerError as error:

@@ -6,12 +6,12 @@ import socket
 from pathlib import Path
 from typing import Final
 
+from kvmesh.addresses import reachable_address
 from kvmesh.cli.doctor.endpoints import why_taken
 from kvmesh.cli.doctor.finding import Finding
 from kvmesh.cli.doctor.host import DEV_SHM
 from kvmesh.cli.doctor.running import check_running
 from kvmesh.client.controller_client import ControllerClient, WrongKeyError
-from kvmesh.node.addresses import reachable_address
 from kvmesh.transport.errors import KVMeshError
 
 AGENT_ADDRESSES: Final = ("agent", "mesh port", "gossip port", "other machines")

@@ -95,6 +95,8 @@ class StartedRequest(NamedTuple):
     label: str = ""
     uncacheable_tokens: int = 0
     """How many tokens at the prompt's end are prefilled whatever is cached, for their log probabilities."""
+    request_id: str = ""
+    wait_s: float | None = None
 
 
 class TaggedRequest(NamedTuple):
@@ -344,6 +346,8 @@ class Reporter:
                 loaded_tokens=request.loaded_tokens,
                 load_s=request.loaded_tokens * pool.load_s_per_token,
                 is_warm_up=request.is_warm_up,
+                request_id=request.request_id,
+                wait_s=request.wait_s,
                 prefill_tokens_per_s=self.rate.tokens_per_s,
             )
 

@@ -53,6 +53,7 @@ class _OpenRequest:
     """SGLang's own sequence, to which it appends."""
     running: RunningRequest
     hint: Hint | None
+    queued_at: float
     has_started: bool = False
     """Never for SGLang's health checks, which are not reported, nor on a decode server, which prefills nothing."""
     prefilled_ids: Sequence[int] | None = None
@@ -234,7 +235,8 @@ class StepWatcher:
         prompt = Prompt(running.prompt_ids, extra_key, salt, running.is_bigram, running)
         self._note_salt(prompt, scheduler.page_size)
 
-        tracked = self._known[request] = _OpenRequest(weakref.ref(request), prompt, request.output_ids, running, hint)
+        tracked = _OpenRequest(weakref.ref(request), prompt, request.output_ids, running, hint, time.monotonic())
+        self._known[request] = tracked
         self._open.append(tracked)
         return tracked
 
@@ -249,9 +251,17 @@ class StepWatcher:
         loaded_tokens = request.cached_tokens_storage
 
         tracked.has_started = True
-        label = tracked.running.label
-        started = StartedRequest(tracked.prompt, engine_tokens, loaded_tokens, marks_warm_up(params), label)
-        self._reporter.send(started._replace(uncacheable_tokens=_uncacheable_tokens(request)))
+        started = StartedRequest(
+            tracked.prompt,
+            engine_tokens,
+            loaded_tokens,
+            is_warm_up=marks_warm_up(params),
+            label=tracked.running.label,
+            uncacheable_tokens=_uncacheable_tokens(request),
+            request_id=request.rid,
+            wait_s=time.monotonic() - tracked.queued_at,
+        )
+        self._reporter.send(started)
 
     def _note_prefill(self, request: Any, tracked: _OpenRequest) -> None:
         """Tell `PageLabels` which pages are computed. SGLang counts the cached tokens only in the first prefill."""

@@ -66,6 +66,7 @@ KNOWN = {
 }
 LASTING_QUERIES = (
     queries.DrainQuery,
+    queries.DrainNodeQuery,
     queries.PurgeQuery,
     queries.PurgeStepQuery,
     queries.PurgeLogQuery,

@@ -67,7 +67,7 @@ class FakeClusterClient:
     documents: Mapping[str, Any]
     asked: list[Any] = field(default_factory=list)
 
-    def open(self, agent: Any, controller: Any, key_file: Any = None) -> FakeClusterClient:
+    def open(self, agent: Any, controller: Any, key_file: Any = None, config: Any = None) -> FakeClusterClient:
         self.asked.append((agent, controller))
         return self
 
@@ -141,7 +141,7 @@ class FakeAgentClient:
         self.call_options: dict[str, Any] = {}
         self.open_count = 0
 
-    def open(self, agent: Any) -> FakeAgentClient:
+    def open(self, agent: Any, config: Any = None) -> FakeAgentClient:
         self.call_options["agent"] = agent
         return self
 

@@ -69,7 +69,7 @@ def test_startup_failure_is_logged_as_json(tmp_path):
 def test_documented_vllm_commands_enable_prompt_tokens_details():
     root = Path(__file__).parents[3]
     for path in (root / "README.md", *root.glob("docs/*.md"), *root.glob("examples/*.sh")):
-        for command in re.findall(r"vllm serve .*--kv-.*", path.read_text().replace("\\\n", "")):
+        for command in re.findall(r"(?<!run -- )vllm serve .*--kv-.*", path.read_text().replace("\\\n", "")):
             assert "--enable-prompt-tokens-details" in command, path
     for name in ("compose.yaml", "engine-pod.yaml", "helm/templates/NOTES.txt"):
         assert "--enable-prompt-tokens-details" in (root / "deploy" / name).read_text()

@@ -16,7 +16,7 @@ from tests.mesh.cli.fakes import Cli, FakeClusterClient
 COMMANDS = [
     "agent", "controller", "router", "nodes", "map", "locate", "route", "explain", "inspect", "top", "replay", "keys",
     "put", "get", "pin", "unpin", "evict", "purge", "drain", "warm", "check", "keygen", "doctor",
-    "demo", "bench", "breaks",
+    "demo", "bench", "breaks", "init", "run", "stop",
 ]  # fmt: skip
 
 
@@ -115,10 +115,22 @@ def test_usage_errors_are_one_sentence(cli: Cli, arguments: list[str], sentence:
 
 def test_kvmesh_error_prints_only_its_message(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": AgentUnavailableError("no agent at /x: start one with\n 'kvmesh agent'")}))
-    for arguments in (["nodes"], ["nodes", "--json"]):
-        ran = cli(*arguments)
-        assert (ran.code, ran.out) == (2, "")
-        assert ran.err == "kvmesh: no agent at /x: start one with 'kvmesh agent'\n"
+    ran = cli("nodes")
+    assert (ran.code, ran.out) == (2, "")
+    assert ran.err == "kvmesh: no agent at /x: start one with 'kvmesh agent'\n"
+
+
+@pytest.mark.parametrize(
+    "arguments", [["nodes"], ["nodes", "--no-such-flag"], ["drain"], ["agent", "--memory", "lots"], ["nope"], ["put"]]
+)
+def test_failure_with_json_is_one_document(cli: Cli, arguments: list[str]):
+    ran = cli(*arguments, "--json")
+    assert ran.code == 2
+    assert ran.err == f"kvmesh: {json.loads(ran.out)['error']}\n"
+
+
+def test_json_flag_of_an_engine_is_not_ours(cli: Cli):
+    assert cli("run", "--", "no-such-engine", "--json").out == ""
 
 
 def test_internal_error_is_one_line_unless_debug_is_set(cli: Cli):

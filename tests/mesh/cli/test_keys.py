@@ -94,7 +94,8 @@ def test_keys_command_reports_how_many_nodes_applied_the_change(cli: Cli, operat
     client = FakeClusterClient({"nodes": NODES, "keys": result(operation, ok("a"), ok("b"))})
     cli.answer(client)
     ran = cli("keys", operation, key_to_text(NEW), "--controller", "127.0.0.1:1")
-    assert (ran.code, ran.out, ran.err) == (0, f"key {key_fingerprint(NEW)} {verb} 2 of 2 nodes\n", "")
+    assert (ran.code, ran.out) == (0, f"key {key_fingerprint(NEW)} {verb} 2 of 2 nodes\n")
+    assert "Prometheus" in ran.err if operation == "remove" else not ran.err
     assert client.asked[:2] == [(None, "127.0.0.1:1"), (operation, NEW)]
 
 
@@ -156,14 +157,14 @@ def test_keys_command_suggests_key_file_if_node_has_no_cluster_key(cli: Cli):
     )
     for flags in ([], ["--json"]):
         ran = cli("keys", "list", *flags)
-        assert (ran.code, ran.out) == (2, "")
+        assert (ran.code, bool(ran.out)) == (2, bool(flags))
         assert ran.err == "kvmesh: a: it has no cluster key: start it with --key-file\n"
 
 
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        (["lst"], "kvmesh keys 'lst': use one of list, use, install, remove"),
+        (["lst"], "kvmesh keys 'lst': use one of rotate, list, use, install, remove"),
         (["list", key_to_text(NEW)], "give no KEY"),
         (["use"], "kvmesh keys use needs the KEY"),
         (["use", "short"], "base64"),

@@ -238,8 +238,8 @@ def test_flags_select_agent_or_controller(cli: Cli):
 def test_cluster_client_rejects_conflicting_or_invalid_target():
     with pytest.raises(SettingsError, match="exclude each other"):
         options.open_cluster_client(Path("/a.sock"), "c1:7950")
-    with pytest.raises(SettingsError, match="--controller 'c1' is not an address"):
-        options.open_cluster_client(None, "c1")
+    with pytest.raises(SettingsError, match="--controller '7950' is not an address"):
+        options.open_cluster_client(None, "7950")
 
 
 def test_nodes_watch_keeps_refreshing_across_an_agent_restart(cli: Cli, monkeypatch: pytest.MonkeyPatch):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.client import controller_client
+import kvmesh
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 from kvmesh.node.controller import open_controller
 from kvmesh.settings import ControllerSettings
@@ -54,7 +54,7 @@ def controller(
 
 
 def test_controller_answers_all_cluster_queries(tmp_path: Path) -> None:
-    with controller(tmp_path) as address, controller_client.open_cluster_client(controller=address) as seen:
+    with controller(tmp_path) as address, kvmesh.connect_cluster(address) as seen:
         assert [(node["name"], node["role"]) for node in seen.nodes()["nodes"]] == [("c", "controller")]
         nothing: dict[str, list[object]] = {"labels": [], "namespaces": [], "nodes": []}
         assert seen.map() == {
@@ -76,17 +76,10 @@ def test_query_is_retried_after_controller_restart(tmp_path: Path) -> None:
     """The client's event loop only runs during a query, so it detects the lost connection on the next query."""
     with ExitStack() as stack:
         with controller(tmp_path, mesh_port=free_port()) as address:
-            seen = stack.enter_context(controller_client.open_cluster_client(controller=address))
+            seen = stack.enter_context(kvmesh.connect_cluster(address))
             assert seen.stats()["node"] == "c"
         with controller(tmp_path, mesh_port=int(address.rpartition(":")[2])):
             assert seen.stats()["node"] == "c"
-
-
-def test_cluster_client_connects_to_an_agent_by_socket_path(tmp_path: Path) -> None:
-    with LocalAgents(tmp_path) as agents:
-        agents.start("a")
-        with controller_client.open_cluster_client(agent=str(tmp_path / "a.sock")) as seen:
-            assert seen.nodes()["nodes"][0]["name"] == "a"
 
 
 def test_cluster_client_tries_default_agent_then_default_controller(
@@ -96,14 +89,14 @@ def test_cluster_client_tries_default_agent_then_default_controller(
     monkeypatch.setattr("kvmesh.client.mesh.socket_default", lambda: tmp_path / "a.sock")
     with LocalAgents(tmp_path) as agents:
         agents.start("a")
-        with controller_client.open_cluster_client() as seen:
+        with kvmesh.connect_cluster() as seen:
             assert seen.stats()["node"] == "a"
     with controller(tmp_path) as address:
-        monkeypatch.setattr(controller_client, "MESH_PORT_DEFAULT", int(address.rpartition(":")[2]))
-        with controller_client.open_cluster_client() as seen:
+        monkeypatch.setenv("KVMESH_MESH_PORT", address.rpartition(":")[2])
+        with kvmesh.connect_cluster() as seen:
             assert seen.stats()["node"] == "c"
     with pytest.raises(AgentUnavailableError, match=r"--agent SOCKET or --controller HOST:PORT"):
-        controller_client.open_cluster_client()
+        kvmesh.connect_cluster()
 
 
 def test_controller_client_explains_missing_or_wrong_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,9 +106,9 @@ def test_controller_client_explains_missing_or_wrong_key(tmp_path: Path, monkeyp
     for path in (key, other):
         Keyring([generate_key()]).save(path)
     with controller(tmp_path, key) as address:
-        monkeypatch.setattr(controller_client, "MESH_PORT_DEFAULT", int(address.rpartition(":")[2]))
+        monkeypatch.setenv("KVMESH_MESH_PORT", address.rpartition(":")[2])
         for named in (None, address):
-            with controller_client.open_cluster_client(controller=named, key_file=key) as seen:
+            with kvmesh.connect_cluster(named, key_file=key) as seen:
                 assert seen.stats()["node"] == "c"
             for given, says in (
                 (None, "requires the cluster key: pass --key-file"),
@@ -123,7 +116,7 @@ def test_controller_client_explains_missing_or_wrong_key(tmp_path: Path, monkeyp
             ):
                 with (
                     pytest.raises(AgentUnavailableError, match=f"^{address} {says}"),
-                    controller_client.open_cluster_client(controller=named, key_file=given) as seen,
+                    kvmesh.connect_cluster(named, key_file=given) as seen,
                 ):
                     seen.nodes()
 
@@ -133,10 +126,9 @@ def test_key_file_for_keyless_controller_gives_an_error_advising_to_omit_it(tmp_
     Keyring([generate_key()]).save(key)
     with (
         controller(tmp_path, insecure=True) as address,
-        controller_client.open_cluster_client(controller=address, key_file=key) as seen,
         pytest.raises(AgentUnavailableError, match=f"^{address} has no cluster key: omit --key-file"),
     ):
-        seen.nodes()
+        kvmesh.connect_cluster(address, key_file=key)
 
 
 def test_socket_environment_variable_disables_controller_fallback(
@@ -144,6 +136,6 @@ def test_socket_environment_variable_disables_controller_fallback(
 ) -> None:
     monkeypatch.setenv("KVMESH_SOCKET", str(tmp_path / "nobody.sock"))
     with controller(tmp_path) as address:
-        monkeypatch.setattr(controller_client, "MESH_PORT_DEFAULT", int(address.rpartition(":")[2]))
+        monkeypatch.setenv("KVMESH_MESH_PORT", address.rpartition(":")[2])
         with pytest.raises(AgentUnavailableError, match=r"no agent socket at .*nobody\.sock"):
-            controller_client.open_cluster_client()
+            kvmesh.connect_cluster()

@@ -226,7 +226,8 @@ def test_children_get_no_setting_of_the_users_cluster(monkeypatch: pytest.Monkey
         variables = children.start("child", "-c", "import json, os; print(json.dumps(dict(os.environ)))").expect(30)
 
     names = {name for name in variables if name.startswith("KVMESH_")}
-    assert names - {"KVMESH_CACHE", "KVMESH_PLAIN"} == {"KVMESH_KEY_FILE", "KVMESH_DEBUG"}
+    assert names - {"KVMESH_CACHE", "KVMESH_PLAIN"} == {"KVMESH_KEY_FILE", "KVMESH_DEBUG", "KVMESH_CONFIG"}
+    assert variables["KVMESH_CONFIG"] == "/dev/null"
 
 
 @pytest.mark.parametrize("name_length", [1, 20, 120])

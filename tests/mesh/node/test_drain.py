@@ -108,7 +108,7 @@ def test_drain_is_refused_if_no_peer_takes_chunks(agents):
     assert held(a, put(a, chain(2))) == 4
 
 
-def test_a_peer_cannot_drain_a_node(agents):
+def test_a_remote_client_drains_no_node_that_it_has_not_named(agents):
     _, b = nodes(agents, a=16, b=16)
     request = queries.CALL_PREFIX + queries.encode(queries.DrainQuery(1.0))
     with pytest.raises(KVMeshError, match="on the node that is to leave"):

@@ -1,9 +1,12 @@
 """Detecting host facts (name, CPUs, memory, GPUs), on the real machine and on simulated ones."""
 # ruff: noqa: N802 - the fake uses pynvml's names
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
+from kvmesh.node import host
 from kvmesh.node.host import TIMES, Gpu, HostFacts, host_facts, nvidia_gpus
 
 H100 = "NVIDIA H100 80GB HBM3"
@@ -39,6 +42,10 @@ class Nvml:
 
     def nvmlDeviceGetHandleByIndex(self, index: int) -> int:
         return index
+
+    def nvmlDeviceGetMemoryInfo(self, handle: int) -> SimpleNamespace:
+        self._unless(self.gpus[handle])
+        return SimpleNamespace(total=80 << 30)
 
     def nvmlDeviceGetName(self, handle: int) -> str | None:
         self._unless(self.gpus[handle])
@@ -106,3 +113,13 @@ def test_host_metadata_is_bounded_for_any_names():
 
 def test_host_metadata_tolerates_a_hostname_that_is_not_utf8():
     assert facts(hostname="caf\udce9").to_meta()["host"] == "caf?"
+
+
+def test_gpu_memory_is_summed_over_nvidia_and_amd(monkeypatch, tmp_path):
+    monkeypatch.setattr(host, "DRM", tmp_path)
+    nvml = Nvml(H100, None, H100)
+    assert (host.gpu_memory_bytes(nvml), nvml.users) == (160 << 30, 0)
+
+    (tmp_path / "renderD128/device").mkdir(parents=True)
+    (tmp_path / "renderD128/device/mem_info_vram_total").write_text(f"{192 << 30}\n")
+    assert host.gpu_memory_bytes(Nvml(loads=False)) == 192 << 30

@@ -88,6 +88,8 @@ class ScheduledRequest(NamedTuple):
     is_handover: bool
     label: str = ""
     hit_tokens_max: int | None = None
+    request_id: str = ""
+    wait_s: float | None = None
 
 
 class TaggedRequest(NamedTuple):
@@ -111,7 +113,9 @@ class EndedPrefill(NamedTuple):
 Report = EngineReport | Keeping | ScheduledRequest | TaggedRequest | EndedPrefill
 
 
-def scheduled_report(tracker: RequestTracker, checkpoints: Checkpoints, *, handovers: bool) -> ScheduledRequest:
+def scheduled_report(
+    tracker: RequestTracker, checkpoints: Checkpoints, now: float, *, handovers: bool
+) -> ScheduledRequest:
     """Build the report of how many prompt tokens hit vLLM's own cache, and how many were loaded from the mesh.
 
     `handovers`: whether this engine accepts handovers.
@@ -138,6 +142,8 @@ def scheduled_report(tracker: RequestTracker, checkpoints: Checkpoints, *, hando
         is_handover=handovers and tracker.hit_tokens_max is None and handover_of(request) is not None,
         label=tracker.label,
         hit_tokens_max=tracker.hit_tokens_max,
+        request_id=request.request_id,
+        wait_s=now - tracker.arrived_at,
     )
 
 

@@ -62,3 +62,12 @@ def test_only_pages_that_a_cache_could_supply_are_misses(agents, engine, start, 
     [row] = [row for row in agents.mesh("a").last_gets(9)["gets"] if row["kind"] == "request"]
     assert sum(miss["chunks"] for miss in row["misses"]) == missed_pages
     assert row["prompt_tokens"]["computed"] == TOKENS
+
+
+def test_request_is_found_by_its_id(agents, engine):
+    request = request_from(TOKENS)
+    engine.start(request)
+    engine.wait_for_reports()
+
+    [row] = agents.mesh("a").recent_requests(request_id=request.rid)["requests"]
+    assert 0 <= row["wait_s"] < 10

@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-from kvmesh.node import addresses
-from kvmesh.node.addresses import advertised_address, bind_address, watch_address
+from kvmesh import addresses
+from kvmesh.addresses import advertised_address, bind_address, watch_address
 from kvmesh.transport.errors import SettingsError
 from tests.support.waiting import wait_until_async
 
