@@ -224,8 +224,8 @@ class NodeSettings:
         """Raises `SettingsError` for an address that other machines reach, unless there is a key or ``--insecure``."""
         if not is_loopback(address) and self.key_file is None and not self.insecure:
             raise SettingsError(
-                f"--bind {self.bind} is open to other hosts, but this node has no cluster key: create one with "
-                "`kvmesh keygen cluster.key`, copy it to each host, and give --key-file cluster.key"
+                f"--bind {self.bind} is open to other hosts, but this node has no cluster key: run `kvmesh init`, or "
+                "create one with `kvmesh keygen cluster.key`, copy it to each host, and give --key-file cluster.key"
             )
 
     def __post_init__(self) -> None:

@@ -70,6 +70,8 @@ class GroupedCommands(TyperGroup):
             for parameter in self.commands[name].params:
                 if isinstance(parameter, TyperOption) and parameter.name not in shown:
                     parameter.hidden = True
+                elif isinstance(parameter, TyperOption) and (name, parameter.name) == ("run", "memory"):
+                    parameter.show_default = "by the GPUs' memory"
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the first sentence of each command's help. A narrow terminal wraps it instead of cutting it off."""

@@ -59,7 +59,9 @@ def show_search(document: RequestsResponse, *, is_by_id: bool, is_by_model: bool
         print_json(document)
     elif not requests:
         period = f" in at least the last {human_age(document['covered_s'])}" if document["searched"] else ""
-        print_note(f"no such request on {counted(document['searched'], 'agent')}{period}")
+        print_note(
+            f"no {'misses' if is_by_model else 'such request'} on {counted(document['searched'], 'agent')}{period}"
+        )
     elif is_by_id:
         for request in requests:
             _describe(request)

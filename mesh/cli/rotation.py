@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from kvmesh.cli.options import ClusterFlags
-from kvmesh.cli.output import counted, print_json, print_line, print_wrapped
+from kvmesh.cli.output import counted, print_json, print_line
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.client.controller_client import ControllerClient
 from kvmesh.config_file import client_settings
@@ -143,4 +143,4 @@ def _print_result(
     print_line(f"the key {fingerprint} has replaced {listed(old)} on {counted(len(nodes), 'node')}")
     print_line("these no longer work, so replace them now:")
     for step in steps:
-        print_wrapped(f"- {step}")
+        print_line(f"- {step}")

@@ -1,7 +1,8 @@
 """Finds a node that answers a client's queries about the cluster.
 
-It tries this host's agent, then this host's router or controller, and then the seeds of the configuration. Any node
-will do, since all of them answer for the whole cluster. Synchronous; for commands and scripts.
+It tries this host's agent, then this host's router or controller, then the seeds of the configuration, and then the
+nodes that an earlier client has seen. Any node will do, since all of them answer for the whole cluster. Synchronous;
+for commands and scripts.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import os
 import socket
 from collections.abc import Iterator
 from ipaddress import ip_address
-from itertools import chain
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -21,17 +22,20 @@ from kvmesh.client.controller_client import ControllerClient, WrongKeyError
 from kvmesh.client.mesh import connect
 from kvmesh.config_file import ClientSettings, client_settings
 from kvmesh.discovery.gossip.meta import NodeMeta, decode_meta
+from kvmesh.discovery.gossip.private_file import replace_private
 from kvmesh.discovery.gossip.visitor import ask_member
-from kvmesh.discovery.gossip.wire.keyring import Keyring
+from kvmesh.discovery.gossip.wire.keyring import Keyring, read_private
 from kvmesh.discovery.gossip.wire.messages import NodeState, PushPull
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
-from kvmesh.settings import parse_address, with_default_port
+from kvmesh.keys.descriptions import tag_of
+from kvmesh.protocol.responses.nodes import NodesResponse
+from kvmesh.settings import parse_address, state_dir_default, with_default_port
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, SettingsError
 from kvmesh.user_key import user_key_for
 from kvmesh.wording import listed
 
 NODES_TRIED_MAX: Final = 8
-"""A node that is down takes up to 2 s."""
+"""Of the seeds, and of the nodes seen before. One that is down takes up to 2 s."""
 
 
 def connect_cluster(
@@ -54,7 +58,7 @@ def connect_cluster(
     if node is not None:
         address = with_default_port(node, settings.port)
         parse_address(address, flag="the node")
-        return _responding(address, key_path)
+        return _responding(address, key_path)[0]
 
     try:
         return connect(settings.socket or None)
@@ -70,33 +74,49 @@ def connect_cluster(
 def _any_node(settings: ClientSettings, key_file: Path | None, no_agent: AgentUnavailableError) -> ClusterClient:
     tried: list[str] = []
     refusal = None
-    for address in chain(_own_address(settings), _seed_addresses(settings, key_file)):
-        if address in tried:
-            continue
-
-        tried.append(address)
-        try:
-            return _responding(address, key_file)
-        except WrongKeyError as error:
-            refusal = error
-        except AgentUnavailableError:
-            pass
-        if len(tried) == NODES_TRIED_MAX:
-            break
+    for source in (_own_address(settings), _seed_addresses(settings, key_file), _seen_before(settings)):
+        for address in islice((address for address in source if address not in tried), NODES_TRIED_MAX):
+            tried.append(address)
+            try:
+                client, view = _responding(address, key_file)
+            except WrongKeyError as error:
+                refusal = error
+            except AgentUnavailableError:
+                continue
+            else:
+                _remember(settings, view)
+                return client
 
     raise refusal or AgentUnavailableError(
         f"{no_agent}. No node responds at {listed(tried)} either: pass --agent SOCKET or --controller HOST:PORT"
     )
 
 
-def _responding(address: str, key_file: Path | None) -> ControllerClient:
+def _responding(address: str, key_file: Path | None) -> tuple[ControllerClient, NodesResponse]:
     client = ControllerClient(address, key_file)
     try:
-        client.nodes()
+        return client, client.nodes()
     except BaseException:
         client.close()
         raise
-    return client
+
+
+def _seen_file(settings: ClientSettings) -> Path:
+    """A cache of mesh addresses, so that a cluster's only seed may be drained or fail."""
+    return state_dir_default() / f"cluster-{tag_of(f'{settings.seeds} {settings.label}')}.seen"
+
+
+def _remember(settings: ClientSettings, view: NodesResponse) -> None:
+    addresses = [node["address"] for node in view["nodes"] if node["epoch"] and node["state"] == "alive"]
+    if settings.seeds and len(addresses) > 1:
+        with contextlib.suppress(OSError):
+            state_dir_default().mkdir(mode=0o700, parents=True, exist_ok=True)
+            replace_private(_seen_file(settings), "\n".join(addresses[: 2 * NODES_TRIED_MAX]).encode())
+
+
+def _seen_before(settings: ClientSettings) -> Iterator[str]:
+    with contextlib.suppress(SettingsError):  # another user may own the state folder's default in /tmp
+        yield from read_private(_seen_file(settings), must_be_own=True).split()
 
 
 def _own_address(settings: ClientSettings) -> Iterator[str]:

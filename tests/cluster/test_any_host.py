@@ -156,3 +156,8 @@ def test_rotation_keeps_the_old_key_if_a_node_cannot_save_the_new_one(cli, fleet
     assert (ran.code, fleet.keys()) == (2, {(fleet.old_key,)})
     assert "the old key stays in use. c: " in ran.err
     assert [key["nodes"] for key in json.loads(cli("keys", "list", "--json").out)["keys"]] == [3]
+
+
+def test_commands_still_find_the_cluster_after_its_last_seed_is_drained(cli, fleet):
+    assert cli("drain", "a").code == fleet.agents["a"].wait_ended() == 0
+    assert json.loads(cli("nodes", "--json").out)["nodes"][0]["name"] in ("b", "c")

@@ -118,7 +118,7 @@ def test_loopback_hosts_are_recognized_and_accepted(host: str):
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "10.0.0.1", "128.0.0.1", "::ffff:127.0.0.1"])
 def test_non_loopback_bind_needs_key_file_or_insecure(host: str):
     assert not is_loopback(host)
-    with pytest.raises(SettingsError, match=r"no cluster key: create one with `kvmesh keygen cluster.key`"):
+    with pytest.raises(SettingsError, match=r"no cluster key: .* create one with `kvmesh keygen cluster.key`"):
         NodeSettings(bind=host)
     assert NodeSettings(bind=host, key_file=Path("k")).bind == host
     assert NodeSettings(bind=host, insecure=True).bind == host

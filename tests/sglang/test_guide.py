@@ -48,6 +48,10 @@ done
 until grep -q 'this engine serves' node2.log; do sleep 1; done
 on node2 "$HIT"
 on node2 'kvmesh nodes'
+id=$(on node1 'curl -s node2:8000/generate -H "Content-Type: application/json" -d "{\"text\": \"1 2\"}"' |
+  grep -oP '"id": *"\K\w+')
+sleep 1
+on node1 "kvmesh explain --id $id"
 """
 
 
@@ -84,3 +88,4 @@ def test_guide_reaches_a_hit_from_the_other_host(tmp_path):
     assert re.findall(r'"cached_tokens": *(\d+)', ran.stdout) == ["0", "256"]
     assert re.search(r"request +0 +0 +0 +256 ", ran.stdout), "explain attributes the hit to a peer"
     assert not re.search("warning|problem", ran.stdout + ran.stderr)
+    assert "ago on node2" in ran.stdout, "explain finds a request by the id of its response"

@@ -30,7 +30,7 @@ OWN_PARAMETERS: Final = ("command", "as_json", "engine")
 def run(
     context: typer.Context,
     command: Annotated[
-        list[str] | None, typer.Argument(metavar="-- COMMAND...", help="The command of vLLM or SGLang.")
+        list[str] | None, typer.Argument(metavar="COMMAND", help="The command of vLLM or SGLang, after --.")
     ] = None,
     *,
     config: Config = None,
