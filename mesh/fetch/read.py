@@ -242,6 +242,8 @@ class HolderRead:
             reads.rates.answered(self._path, len(good) * size_bytes, now)
             reads.counts["landed"] += len(good)
             reads.counts["bytes"] += len(good) * size_bytes
+            if self._path.peer != OWN_DISK:
+                reads.counts["peer_bytes"] += len(good) * size_bytes
 
         if len(good) < len(landings):
             for landing in landings:

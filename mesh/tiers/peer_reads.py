@@ -36,6 +36,8 @@ class PeerReads:
         self._expected: BoundedDict[bytes, Purpose] = BoundedDict(EXPECTED_MAX)
         self._next_probe_at = 0.0
         self._probed_until: BoundedDict[bytes, float] = BoundedDict(PROBED_MAX)
+        self._probed_bytes = 0
+        self._shared_bytes = 0
 
     def expect(self, keys: Iterable[bytes], purpose: Purpose) -> None:
         """Set the purpose of later reads of these chunks. A handover applies only to the next read."""
@@ -65,9 +67,21 @@ class PeerReads:
         purpose = self._expected.get(key, "request")
         if key in self._probed_until and time.monotonic() < self._probed_until.pop(key):
             purpose = "probe"
+            self._count_probe(key)
         elif purpose == "handover":
             del self._expected[key]
         return "move" if self._store.is_draining and purpose != "copy" else purpose
+
+    def shared_bytes(self, served_bytes: int) -> int:
+        """The part of the transport's `served_bytes` that was not for probes. A probe's bytes count before they are
+        sent, so the difference may dip, which a counter must not."""
+        self._shared_bytes = max(self._shared_bytes, served_bytes - self._probed_bytes)
+        return self._shared_bytes
+
+    def _count_probe(self, key: bytes) -> None:
+        if chunk := self._store.get(key):
+            self._probed_bytes += chunk.size_bytes
+            chunk.reads -= 1  # its lease has counted as a hit
 
     def _chunks_for(self, query: ProbeQuery) -> list[tuple[bytes, int]]:
         """Prefers large chunks, since a fetch has few tails."""

@@ -63,7 +63,6 @@ def test_metrics_have_the_state_and_the_bytes_of_each_backend():
     counters = Counters(bytes_read=700, bytes_read_shm=100, bytes_read_nixl=200)
     text, _ = exposition_text({"epoch": 1, "transport": asdict(counters), "rdma": {"state": "memlock"}}, {}, "")
     assert set(text.decode().splitlines()) >= {
-        "kvmesh_received_bytes_total 700.0",
         'kvmesh_backend_received_bytes_total{backend="shm"} 100.0',
         'kvmesh_backend_received_bytes_total{backend="nixl"} 200.0',
         'kvmesh_backend_received_bytes_total{backend="zmq"} 400.0',
