@@ -19,8 +19,9 @@ INTERVAL_S = 1.0
 def follow(draw: Callable[[int], RenderableType], *, flag: str) -> int:
     """Redraw the result of `draw(terminal_width)` every second, until Ctrl-C.
 
-    The first call of `draw` must succeed. A later `KVMeshError`, as while a node restarts, is shown below the last
-    result. `flag` is the flag or command to name in the error if stdout is not a terminal.
+    The first call of `draw` must succeed. A later `KVMeshError`, as while a node restarts, is shown above the last
+    result, whose end may not fit on the screen. `flag` is the flag or command to name in the error if stdout is not a
+    terminal.
     """
     from rich.console import Group
     from rich.live import Live
@@ -31,14 +32,16 @@ def follow(draw: Callable[[int], RenderableType], *, flag: str) -> int:
         raise SettingsError(f"{flag} needs a terminal: with a pipe, repeat the command instead")
 
     latest = shown = draw(screen.width)
+    drawn_at = time.strftime("%X")
     with Live(shown, console=screen, auto_refresh=False) as live, suppress(KeyboardInterrupt):
         while True:
             live.update(shown, refresh=True)
             _pause(INTERVAL_S)
             try:
                 latest = shown = draw(screen.width)
+                drawn_at = time.strftime("%X")
             except KVMeshError as error:
-                shown = Group(latest, Text(str(error), style="yellow"))
+                shown = Group(Text(f"showing data from {drawn_at}: {error}", style="yellow"), latest)
     return 0
 
 

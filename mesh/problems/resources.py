@@ -58,10 +58,12 @@ def _evictions(state: ClusterState) -> Iterator[Problem]:
         evidence = f"{lost_tokens / all_tokens:.0%} of the cluster's recent prompt tokens were lost to eviction"
         memory_bytes = sum(stats.store.capacity_bytes for stats in state.stats.values())
         has_disks = any(stats.disk.disks for stats in state.stats.values())
-        if more := forecast(recent.values(), memory_bytes, has_disks=has_disks):
+        more = forecast(recent.values(), memory_bytes, has_disks=has_disks)
+        if more:
             evidence += f"; {more['summary']}"
 
-        remedy = "add --memory or a --disk; kvmesh router --trace and kvmesh replay tell how much"
+        cache = "--disk space" if more and not more["saved_tokens"] else "--memory or a --disk"
+        remedy = f"add {cache}; kvmesh router --trace and kvmesh replay tell how much"
         yield problem("evictions", [node for node, tokens in evicted.items() if tokens], evidence, remedy, alerts=False)
 
 

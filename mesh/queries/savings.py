@@ -105,7 +105,7 @@ def cluster_savings(
     known = {name: recent for name, recent in by_node.items() if recent is not None}
     tokens = {outcome: sum(recent["tokens"].get(outcome, 0) for recent in known.values()) for outcome in OUTCOMES}
     period_s = max((recent["period_s"] for recent in known.values()), default=PERIOD_S)
-    period = "last hour" if period_s >= PERIOD_S else f"last {max(round(period_s / 60), 1)} min"
+    period = period_text(period_s)
 
     limits = []
     if younger := [name for name, recent in known.items() if recent["period_s"] < period_s - STEP_S]:
@@ -121,6 +121,11 @@ def cluster_savings(
         "summary": f"{scope}: {_shares(tokens)}",
         "forecast": forecast(known.values(), memory_bytes, has_disks=has_disks),
     }
+
+
+def period_text(period_s: float) -> str:
+    """The name of a period that ends now: ``last 5 min``."""
+    return "last hour" if period_s >= PERIOD_S else f"last {max(round(period_s / 60), 1)} min"
 
 
 def _shares(tokens: Mapping[str, int]) -> str:

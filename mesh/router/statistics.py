@@ -14,7 +14,7 @@ from math import inf
 from typing import Any, Final
 
 from kvmesh.active_rows import ActiveRows
-from kvmesh.histogram import Histogram
+from kvmesh.histogram import Histogram, RecentHistogram
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.protocol.responses.stats import RequestStats, RoutedEngine
 from kvmesh.router.breaks import Analysis, BreakCounts
@@ -89,6 +89,7 @@ class Statistics:
 
         self._own_statuses = Counter(dict.fromkeys((429, 502, 503), 0))  # start at 0, or Prometheus misses the first
         self._ttft = Histogram(BUCKETS_S)
+        self._recent_ttft = RecentHistogram(BUCKETS_S, time.monotonic())
         self._checked_ttft_s = {"expected": 0.0, "observed": 0.0, "error": 0.0}
         self._duration = Histogram(BUCKETS_S)
         self._by_model = ActiveRows(lambda: (Counter[int](), Histogram(BUCKETS_S)), METRICS_MODELS_MAX, OTHER_MODELS)
@@ -108,6 +109,7 @@ class Statistics:
             self._check_ttft(record)
             if record.ttft_s is not None:
                 self._ttft.add(record.ttft_s)
+                self._recent_ttft.add(record.ttft_s, time.monotonic())
         if record.is_inference:
             self._count_model(record)
 
@@ -152,6 +154,7 @@ class Statistics:
             "breaks": None if self.breaks is None else self.breaks.document(),
             "body_bytes": body_bytes,
             "ttft": self._ttft.document(),
+            "recent_ttft": self._recent_ttft.document(time.monotonic()),
             "checked_ttft_s": dict(self._checked_ttft_s),
             "duration": self._duration.document(),
             "models": {

@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from kvmesh.histogram import quantile
 from kvmesh.protocol.reasons import SOURCES
 
 SAMPLE_S: Final = 5.0
@@ -49,15 +50,22 @@ class History:
         self._last = nodes
         self._last_at = now
 
+    def ttft_s(self, now: float) -> dict[str, float | None]:
+        """The quantiles of the TTFT over all points."""
+        return _ttft_s(_total(self._recent(now)))
+
     def document(self, now: float) -> list[dict[str, Any]]:
         """The points, the oldest first. Each covers the `span_s` that ended `age_s` ago."""
-        samples = [sample for sample in self._samples if now - sample.at < SPAN_S]
+        samples = self._recent(now)
         if not samples:
             return []
 
         step_s = SAMPLE_S * (1 + int((now - samples[0].at) / SAMPLE_S / POINTS_MAX))
         groups = itertools.groupby(samples, lambda sample: sample.at // step_s)
         return [_point(list(group), now) for _, group in groups]
+
+    def _recent(self, now: float) -> list[_Sample]:
+        return [sample for sample in self._samples if now - sample.at < SPAN_S]
 
 
 def _increase(before: Counts, after: Counts) -> Counts:
@@ -67,32 +75,25 @@ def _increase(before: Counts, after: Counts) -> Counts:
     return {key: value - before.get(key, 0) for key, value in after.items()}
 
 
-def _point(samples: Sequence[_Sample], now: float) -> dict[str, Any]:
+def _total(samples: Sequence[_Sample]) -> Counter[str | float]:
     counts: Counter[str | float] = Counter()
     for sample in samples:
         counts.update(sample.counts)
+    return counts
 
+
+def _point(samples: Sequence[_Sample], now: float) -> dict[str, Any]:
+    counts = _total(samples)
     span_s = sum(sample.took_s for sample in samples)
-    buckets = sorted((bound, count) for bound, count in counts.items() if not isinstance(bound, str))
     return {
         "age_s": round(now - samples[-1].at, 1),
         "span_s": round(span_s, 1),
         "prompt_tokens": {source: counts[source] for source in SOURCES},
         "bytes_per_s": round(counts["bytes"] / span_s),
-        "ttft_s": {"p50": quantile(buckets, 0.5), "p90": quantile(buckets, 0.9)},
+        "ttft_s": _ttft_s(counts),
     }
 
 
-def quantile(buckets: Sequence[tuple[float, float]], share: float) -> float | None:
-    """Estimate a quantile from (upper bound, count) buckets, as Prometheus does. None if all buckets are empty."""
-    left = share * sum(count for _, count in buckets)
-    lower = 0.0
-    for upper, count in buckets:
-        if count and left <= count:
-            if upper == float("inf"):
-                return lower
-            return round(lower + (upper - lower) * left / count, 4)
-
-        left -= count
-        lower = upper
-    return None
+def _ttft_s(counts: Counts) -> dict[str, float | None]:
+    buckets = sorted((bound, count) for bound, count in counts.items() if not isinstance(bound, str))
+    return {"p50": quantile(buckets, 0.5), "p90": quantile(buckets, 0.9)}

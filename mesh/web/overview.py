@@ -109,7 +109,7 @@ class Overview:
                 tokens: dict[Any, int] = _prompt_tokens(node)
                 counts[node["name"]] = {"bytes": node["bytes_in"], **tokens}
         for name, router in routers.items():
-            counts[name] = dict(zip((*router.ttft.bounds_s, math.inf), router.ttft.counts, strict=False))
+            counts[name] = dict(router.ttft.buckets().items())
 
         self._history.add(time.monotonic(), counts)
 

@@ -22,6 +22,7 @@ from kvmesh.prompts.tokenizer_client import NO_TOKENS, TokenizerClient
 from kvmesh.prompts.tokenizing import TokenPlan
 from kvmesh.routing.loads import AgentEndpoints
 from kvmesh.routing.prompt import description_of
+from kvmesh.wording import counted
 
 TOKENIZE_TIMEOUT_S: Final = 2.0
 
@@ -66,7 +67,8 @@ async def resolve_prompt(request: Prompt, body: bytes, agents: Iterable[AgentEnd
     _, chain = prompt_chain(space, tokens, salt)
     if chain:
         return ResolvedPrompt(space, tokens, salt, chain)
-    raise web.HTTPBadRequest(text=f"the prompt has {len(tokens)} tokens, less than one chunk of {space.chunk_tokens}")
+    length = counted(len(tokens), "token")
+    raise web.HTTPBadRequest(text=f"the prompt has {length}, less than one chunk of {space.chunk_tokens}")
 
 
 def _description(request: Prompt, agents: Iterable[AgentEndpoints]) -> str:

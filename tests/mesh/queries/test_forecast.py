@@ -1,6 +1,7 @@
 """What more cache would give: the rule, and its result beside real agents that have twice the memory."""
 
 import json
+import re
 from random import Random
 
 import pytest
@@ -43,13 +44,25 @@ def test_forecast_sums_the_misses_within_the_size_of_the_memory():
     assert forecast(agents, 1000 * GIB, has_disks=True)["summary"].startswith("twice the memory and disks would")
 
 
+def test_forecast_says_when_twice_the_memory_would_not_have_helped():
+    """The near chunks follow a far one, without which they do not hit."""
+    agents = [recent(evicted(1, 16 * GIB), evicted(499, GIB), engine_tokens=500_000)]
+    assert forecast(agents, 4 * GIB, has_disks=False) == {
+        "more_bytes": 4 * GIB,
+        "saved_tokens": 0,
+        "summary": "twice the memory (4.0 GiB more) would not have helped; 16.0 GiB more would have saved at least "
+        "half of the 50 points lost to eviction",
+    }
+
+
 @pytest.mark.parametrize(
     "agent",
     [
         recent(evicted(99, GIB)),
         recent(evicted(500, GIB), engine_tokens=60_000_000),
         recent(evicted(500, None)),
-        recent(evicted(1, 9 * GIB), evicted(500, GIB)),
+        recent(evicted(50, 9 * GIB), evicted(500, None)),
+        recent(evicted(80, GIB), evicted(500, 9 * GIB)),
         recent(Miss(Reason.HOLDER_GONE, 1), evicted(500, GIB)),
         {"period_s": 1, "tokens": {"evicted": 500_000}},
         {"period_s": 1, "tokens": {}, "evicted_by_distance": {"x": 500_000, "1": 500_000}},
@@ -58,7 +71,8 @@ def test_forecast_sums_the_misses_within_the_size_of_the_memory():
         "few tokens",
         "under a point",
         "unknown age",
-        "after a far miss",
+        "mostly unknown",
+        "a little would be saved",
         "after a lost host",
         "no sizes",
         "malformed",
@@ -152,3 +166,21 @@ def test_forecast_is_close_to_the_true_gain_of_twice_the_memory(agents, cli, nod
     print(f"\n{savings['summary']}\n{line}\nforecast ÷ true gain: {ratio:.3f}")
     assert 0.7 <= ratio <= 1.05
     assert savings["forecast"]["saved_tokens"] <= saved_share_max * savings["tokens"]["evicted"]
+
+
+@pytest.mark.slow  # 144 requests on real agents
+@pytest.mark.virtual_time
+def test_prompts_that_cycle_through_four_times_the_memory_get_no_advice_to_add_memory(agents, cli):
+    chunks = MIB // 4 // LONG_SPACE.chunk_bytes
+    turns = [(number, chunks) for number in range(16)] * 3
+
+    _, mesh = serve(agents, "a", MIB, turns)
+    text = " ".join(cli("top", *at(agents, "a")).out.split())
+    needed_mib = float(re.search(r"would not have helped; ([\d.]+) MiB more", text)[1])
+    assert ("to do: add --disk space" in text, "--memory" in text) == (True, False)
+
+    _, twice = serve(agents, "b", 2 * MIB, turns)
+    _, advised = serve(agents, "c", MIB + int(needed_mib * MIB), turns)
+    small, doubled, enough = (one.top()["savings"]["tokens"] for one in (mesh, twice, advised))
+    assert doubled["memory"] == small["memory"]
+    assert enough["evicted"] <= small["evicted"] / 2

@@ -96,6 +96,7 @@ def test_api_responses_match_cli_and_openapi_schema(client: Client, agents: Loca
         ({"space": {"model": "m"}}, 400, "missing required field"),
         ({"model": "chat", "token_ids": [-1]}, 400, "invalid request body"),
         ({"model": "chat", "token_ids": [1, 2]}, 400, "the prompt has 2 tokens, less than one chunk of 16"),
+        ({"model": "chat", "token_ids": [1]}, 400, "the prompt has 1 token, less"),
     ],
 )
 def test_invalid_locate_request_gets_explanatory_error(client: Client, fields: Any, status: int, says: str) -> None:

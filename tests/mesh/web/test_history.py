@@ -5,8 +5,9 @@ import math
 
 import pytest
 
+from kvmesh.histogram import quantile
 from kvmesh.web import history
-from kvmesh.web.history import History, quantile
+from kvmesh.web.history import History
 from kvmesh.web.overview import Overview
 from tests.support.chunks import SPACE
 from tests.support.waiting import wait_until, wait_until_async
