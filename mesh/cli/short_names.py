@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
@@ -59,6 +59,23 @@ def cut_middle(text: str, cells: int) -> str:
     start = _start(text, (cells - 1) // 2)
     end = _start(text[::-1], cells - 1 - cell_len(start))[::-1]
     return f"{start}{ELLIPSIS}{end}"
+
+
+def cut_distinctly(names: Collection[str], cells: int) -> dict[str, str]:
+    """Each name without its middle, or if that would equal another, the part in which it differs from its like. A name
+    stays whole if neither tells it apart."""
+    alike = defaultdict(list)
+    for name in names:
+        alike[cut_middle(name, cells)].append(name)
+
+    shorter = {}
+    for cut, group in alike.items():
+        start = max(common_length(group) - cells // 2, 0)
+        for name in group:
+            shorter[name] = cut if len(group) == 1 else cut_end(ELLIPSIS + name[start:] if start else name, cells)
+
+    uses = Counter(shorter.values())
+    return {name: short if uses[short] == 1 else name for name, short in shorter.items()}
 
 
 def cut_end(text: str, cells: int) -> str:

@@ -20,7 +20,7 @@ from kvmesh.protocol.responses.nodes import NodesResponse
 from kvmesh.protocol.responses.top import TopResponse
 from kvmesh.queries.health_poll import METRICS_FRESH_S_PER_PEER
 from kvmesh.queries.query_handler import QueryHandler
-from kvmesh.web import metrics, openapi
+from kvmesh.web import map_api, metrics, openapi
 from kvmesh.web.guard import PAGE_PATHS
 from kvmesh.web.overview import Overview
 from kvmesh.web.prompt import Prompt, ResolvedPrompt, resolve_prompt
@@ -55,6 +55,9 @@ class Api:
             web.get("/metrics", self._metrics),
             web.get("/api/v1/openapi.json", partial(_document, partial(openapi.describe, Prompt))),
             web.get("/api/v1/overview", self._overview_document),
+            web.post("/api/v1/overview/keys", self._keys),
+            web.post("/api/v1/overview/locate", partial(map_api.locate_row, views)),
+            web.post("/api/v1/overview/inspect", partial(map_api.inspect_cell, views)),
             web.get("/api/v1/models", self._models),
             *(web.get(f"/api/v1/{name}", partial(_collected, collect)) for name, collect in collected.items()),
             web.get("/api/v1/stats", partial(_document, self._queries.stats)),
@@ -78,6 +81,10 @@ class Api:
         accept = request.headers.get("Accept", "")
         text, content_type = metrics.exposition_text(self._queries.stats(), states, accept, problems)
         return web.Response(body=text, headers={"Content-Type": content_type})
+
+    async def _keys(self, request: web.Request) -> web.Response:
+        prompt = await self._prompt(request, await read(request, Prompt))
+        return json_response({"chunks": len(prompt.keys), "keys": pack_keys(prompt.keys)})
 
     async def _locate(self, request: web.Request) -> web.Response:
         prompt = await self._prompt(request, await read(request, Prompt))

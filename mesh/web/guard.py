@@ -28,9 +28,8 @@ OPEN_PATH = "/healthz"
 READY_PATH = "/readyz"
 """Without a token, the readiness path returns only its status code: Kubernetes probes have no token."""
 METRICS_PATH = "/metrics"
-PAGE_PATHS: Final = {"/": "index.html"} | {
-    f"/{name}": name for name in ("page.css", "page.js", "parts.js", "charts.js", "nodes.js")
-}
+_SCRIPTS: Final = ("api", "charts", "chunks", "figures", "find", "map", "names", "nodes", "page", "parts")
+PAGE_PATHS: Final = {"/": "index.html", "/page.css": "page.css"} | {f"/{name}.js": f"{name}.js" for name in _SCRIPTS}
 """The web UI's static files need no token. They contain no cluster data, and prompt the user for the token."""
 READING_METHODS: Final = ("GET", "HEAD")
 QUERIES_PREFIX: Final = "/api/v1/"

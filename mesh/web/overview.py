@@ -25,11 +25,13 @@ from kvmesh.breaks.detector import ADVICE
 from kvmesh.discovery import ClusterMap, Discovery, NamespaceSummary
 from kvmesh.keys import descriptions
 from kvmesh.protocol.reasons import SOURCES
+from kvmesh.protocol.responses.cache_map import MappedPrefix
 from kvmesh.protocol.responses.nodes import MemberRow, NodesResponse
-from kvmesh.protocol.responses.top import PrefixRow, TopResponse, UsageRow
+from kvmesh.protocol.responses.top import TopResponse, UsageRow
 from kvmesh.queries.cache_map import served_names
 from kvmesh.queries.cluster_views import ClusterViews
 from kvmesh.queries.health_poll import HealthPoll
+from kvmesh.queries.namespace_names import namespace_names
 from kvmesh.queries.top import RouterUsage
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.web import history
@@ -48,7 +50,6 @@ FRESH_S: Final = 3.0
 RATE_PERIOD_MAX_S: Final = 15.0
 """If the previous measurement is older than this, no rates are shown. They would describe the past, not the present."""
 
-Document = Mapping[str, Any]
 Received = Mapping[str, Mapping[str, int] | None]
 """Total bytes received since startup, as ``{receiver: {sender: bytes}}``; None for a receiver that reports none."""
 _FIELDS: Final = ("revision", "dtype", "layout", "chunk_tokens", "shard")
@@ -86,11 +87,15 @@ class Overview:
         self._made_at = now
         self._received = received
 
-        loads, routers, problems = await asyncio.gather(
-            self._views.route.loads(), self._views.top.routers(), self._health.problems()
+        loads, routers, problems, prefixes = await asyncio.gather(
+            self._views.route.loads(),
+            self._views.top.routers(),
+            self._health.problems(),
+            self._views.prefix_holders.of(top["prefixes"]),
         )
-        document = overview(nodes, self._discovery.map, top, rates, loads, routers)
-        self._made = msgspec.json.encode(document | {"history": self._history.document(now), "problems": problems})
+        document = overview(nodes, self._discovery.map, top, prefixes, rates, loads, routers)
+        charts = {"history": self._history.document(now), "history_ttft_s": self._history.ttft_s(now)}
+        self._made = msgspec.json.encode(document | charts | {"problems": problems})
 
     async def record_history(self) -> None:
         """Periodically sample the cluster's counters for the history charts, until cancelled."""
@@ -114,13 +119,13 @@ class Overview:
         self._history.add(time.monotonic(), counts)
 
 
-def bytes_per_s(before: Received, now: Received, passed_s: float) -> dict[tuple[str, str], float]:
+def bytes_per_s(before: Received, now: Received, passed_s: float) -> dict[tuple[str, str], float] | None:
     """The transfer rates between two measurements, keyed by (sender, receiver). A receiver is omitted if it is missing
-    from the earlier measurement, because it did not respond or has just started."""
-    rates: dict[tuple[str, str], float] = {}
+    from the earlier measurement, because it did not respond or has just started. None if that one is too old."""
     if passed_s >= RATE_PERIOD_MAX_S:
-        return rates
+        return None
 
+    rates: dict[tuple[str, str], float] = {}
     for target, received in now.items():
         earlier = before.get(target)
         if earlier is not None and received:
@@ -132,7 +137,8 @@ def overview(
     nodes: NodesResponse,
     cluster: ClusterMap,
     top: TopResponse,
-    rates: Mapping[tuple[str, str], float],
+    prefixes: Iterable[MappedPrefix],
+    rates: Mapping[tuple[str, str], float] | None,
     loads: Mapping[str, NodeLoad],
     routers: Mapping[str, RouterUsage],
 ) -> dict[str, Any]:
@@ -164,14 +170,16 @@ def overview(
         "nodes": [_node(node, usage.get(node["name"])) | _load(loads.get(node["name"]), states) for node in shown],
         "others": [_member(node) | {"role": node["role"]} for node in others[:NODES_SHOWN_MAX]],
         "namespaces_total": len(cluster.sizes.sizes),
-        "namespaces": _namespaces(summary.namespaces, top["prefixes"], names, cluster, served_names(loads.values())),
+        "namespaces": _namespaces(summary.namespaces, prefixes, names, served_names(loads.values())),
         "tenants": [{**tenant, "name": tenant["name"][:TEXT_MAX]} for tenant in top["tenants"]],
         "breaks": [
             {**row, "advice": ADVICE.get(row["cause"], "")} for row in (top["breaks"] or ())[:NAMESPACES_SHOWN_MAX]
         ],
         "routing": top["routing"],
         "savings": top["savings"],
-        "moves": _moves(rates, names),
+        "ttft": top["ttft"],
+        "bytes_per_s": None if rates is None else round(sum(max(rate, 0) for rate in rates.values())),
+        "moves": _moves(rates or {}, names),
         "missed_chunks": missed,
         "prompt_tokens": tokens,
     }
@@ -205,21 +213,19 @@ def _prompt_tokens(usage: UsageRow) -> dict[str, int]:
 
 def _namespaces(
     spaces: Iterable[NamespaceSummary],
-    prefixes: Iterable[PrefixRow],
+    prefixes: Iterable[MappedPrefix],
     names: Sequence[str],
-    cluster: ClusterMap,
     served: Mapping[tuple[str, str], str],
 ) -> list[dict[str, Any]]:
     """The namespaces, the largest first, each with its prefixes."""
     by_namespace = defaultdict(list)
     for prefix in prefixes:
-        row = _prefix(prefix, names, cluster)
-        if any(row["held"]):  # in a full cache, most prefixes that have had hits are gone
-            by_namespace[prefix["namespace_id"]].append(row)
+        by_namespace[prefix["namespace_id"]].append(_prefix(prefix, names))
 
+    spaces = sorted(spaces, key=lambda space: -space.totals.size_bytes)
     return [
-        _space(space, names, served) | {"prefixes": by_namespace[space.namespace_id.hex()]}
-        for space in sorted(spaces, key=lambda space: -space.totals.size_bytes)
+        _space(space, names) | {"name": name, "prefixes": by_namespace[space.namespace_id.hex()]}
+        for space, name in zip(spaces, namespace_names(spaces, served), strict=True)
     ]
 
 
@@ -250,10 +256,6 @@ def _load(load: NodeLoad | None, states: Mapping[str, str]) -> dict[str, Any]:
     }
 
 
-def _model_of(fields: Document) -> tuple[str, str]:
-    return str(fields.get("model")), str(fields.get("revision"))
-
-
 def _node(node: MemberRow, usage: UsageRow | None) -> dict[str, Any]:
     """A node with its cache usage. `usage` is its row in the ``top`` response, or None if it did not respond."""
     document = _member(node) | {name: node[name] for name in ("chunks", "bytes", "cache_node")}
@@ -272,29 +274,11 @@ def _node(node: MemberRow, usage: UsageRow | None) -> dict[str, Any]:
     return document
 
 
-def _variant(fields: Document) -> str:
-    """What distinguishes a namespace from the others of its model."""
-    parts = []
-    if str(fields.get("layout")).startswith(descriptions.TAIL_LAYOUT):
-        parts.append("tails")
-
-    tag = fields.get("tenant")
-    if tag:
-        parts.append(f"tenant {str(tag)[:8]}")
-
-    shard = fields.get("shard")
-    if isinstance(shard, list) and len(shard) == 2 and shard[1] != 1:
-        parts.append(f"rank {shard[0]}")
-    return ", ".join(parts)
-
-
-def _space(space: NamespaceSummary, names: Sequence[str], served: Mapping[tuple[str, str], str]) -> dict[str, Any]:
+def _space(space: NamespaceSummary, names: Sequence[str]) -> dict[str, Any]:
     fields = descriptions.description_fields(space.description)
     return {
         "id": space.namespace_id.hex(),
         "model": str(fields.get("model", ""))[:TEXT_MAX],
-        "served_as": served.get(_model_of(fields), "")[:TEXT_MAX],
-        "variant": _variant(fields)[:TEXT_MAX],
         "fields": {name: str(fields[name])[:TEXT_MAX] for name in _FIELDS if name in fields},
         "chunks": space.totals.chunks,
         "bytes": space.totals.size_bytes,
@@ -302,17 +286,14 @@ def _space(space: NamespaceSummary, names: Sequence[str], served: Mapping[tuple[
     }
 
 
-def _prefix(prefix: PrefixRow, names: Sequence[str], cluster: ClusterMap) -> dict[str, Any]:
-    """A prefix, and how many of its leading chunks each node holds. That count is estimated from `marks`, a sample of
-    evenly spaced chunk keys of the prefix."""
-    marks = prefix["marks"]
-    chunks = prefix["chunks"]
-    runs = {run.node: run.run_chunks for run in cluster.runs([bytes.fromhex(key) for key in marks], in_gpu=True)}
+def _prefix(prefix: MappedPrefix, names: Sequence[str]) -> dict[str, Any]:
+    """A prefix, and how many of its leading chunks each node holds."""
+    runs = {holder["node"]: holder["run_chunks"] for holder in prefix["holders"]}
     return {
-        "key": marks[-1],
+        "key": prefix["key"],
         "label": prefix["label"][:TEXT_MAX],
-        "chunks": chunks,
+        "chunks": prefix["chunks"],
         "gets": prefix["gets"],
         "saved_prefill_s": round(prefix["saved_prefill_s"], 3),
-        "held": [-(-chunks * runs.get(name, 0) // len(marks)) for name in names],
+        "held": [runs.get(name, 0) for name in names],
     }

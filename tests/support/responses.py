@@ -20,5 +20,5 @@ def map_response(**fields):
     return {
         "complete": True, "view_gap": "", "entries": 0, "missing": 0, "labels": [], "namespaces": [], "nodes": [],
         "unlisted": {"namespaces": 0, "chunks": 0, "bytes": 0}, "models": [], "models_total": 0, "sampled": False,
-        **fields,
+        "prefixes": [], **fields,
     }  # fmt: skip

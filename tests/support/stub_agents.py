@@ -29,8 +29,9 @@ from kvmesh.node.controller import open_controller
 from kvmesh.node.process import MeshProcess
 from kvmesh.protocol import queries
 from kvmesh.protocol.reasons import Reason
+from kvmesh.queries.hot_prefixes import PREFIXES_TOLD_MAX
 from kvmesh.queries.misses import Miss
-from kvmesh.queries.usage import PREFIXES_TOLD_MAX, GetRecord, NodeUsage, Usage
+from kvmesh.queries.usage import GetRecord, NodeUsage, Usage
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.settings import ControllerSettings
 from kvmesh.transport import ChunkSource, Transport, open_zmq
@@ -67,10 +68,13 @@ class StubAgent:
         if request.startswith(queries.CALL_PREFIX):
             if self.is_broken:
                 return b"no answer"
-            if isinstance(queries.decode(request[1:]), queries.LoadQuery):
+            query = queries.decode(request[1:])
+            if isinstance(query, queries.LoadQuery):
                 return LOAD
-            if isinstance(queries.decode(request[1:]), queries.StatsQuery):
+            if isinstance(query, queries.StatsQuery):
                 return b"{}"
+            if isinstance(query, queries.PrefixKeysQuery):
+                return msgspec.json.encode(self.usage.prefixes.keys_of(query.key))
             self.usage_report = self.usage_report or msgspec.json.encode(self._usage())
             return self.usage_report
 
@@ -93,7 +97,7 @@ class StubAgent:
         held_bytes = self.journal.holdings.tally.total[1]
         return NodeUsage(
             **counters, bytes_in=self.received.total(), bytes_out=0, received=self.received, held_bytes=held_bytes,
-            memory_bytes=ARENA_BYTES, prefixes=self.usage.prefixes(PREFIXES_TOLD_MAX),
+            memory_bytes=ARENA_BYTES, prefixes=self.usage.prefixes.best(PREFIXES_TOLD_MAX),
         )  # fmt: skip
 
 

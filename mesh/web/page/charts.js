@@ -48,25 +48,36 @@ function drawChart(id, points, { series, has, top, label, legend }) {
   fit(figure.querySelector(".legend"), legend.length, "span").forEach((one, n) => put(one, legend[n][1], legend[n][0]));
 }
 
-export function drawCharts({ history: points, others, savings }) {
+/** The line of all sources together shows 0 % where there were requests, but no hits. */
+function drawCached({ history: points, savings: { period, tokens } }) {
   const share = (sources) => (point) => (100 * sum(sources.map((one) => point.prompt_tokens[one]))) / tokensOf(point);
-  const all = sum(Object.values(savings.tokens));
+  const areas = CACHED.map((name, n) => ({ name, value: share(CACHED.slice(0, n + 1)), below: share(CACHED.slice(0, n)) }));
+  const all = sum(Object.values(tokens));
+  const text = (name) => `${name} ${all ? `${percent(tokens[name], all)} %` : "–"}`;
+  put($("cached").querySelector("small"), period);
   drawChart("cached", points, {
-    series: CACHED.map((name, n) => ({ name, value: share(CACHED.slice(0, n + 1)), below: share(CACHED.slice(0, n)) })),
+    series: [...areas, { name: "all", value: share(CACHED) }],
     has: tokensOf,
     top: 100,
     label: (value) => `${value} %`,
-    legend: CACHED.map((name) => [name, `${name} ${percent(savings.tokens[name], all)} %`]),
+    legend: CACHED.map((name) => [name, text(name)]),
   });
+}
+
+function drawTtft({ history: points, history_ttft_s: overall, others }) {
   const timed = points.filter((point) => point.ttft_s.p50 !== null);
+  const text = (name) => `${name} ${overall[name] === null ? "–" : `≈ ${latency(overall[name])}`}`;
   $("ttft").hidden = !timed.length && !others.some((node) => node.role === "router");
   drawChart("ttft", points, {
     series: ["p90", "p50"].map((name) => ({ name, value: (point) => point.ttft_s[name] })),
     has: (point) => point.ttft_s.p50 !== null,
     top: ceiling(Math.max(0.1, ...timed.map((point) => point.ttft_s.p90)), 10),
     label: latency,
-    legend: ["p50", "p90"].map((name) => [name, `${name} ${timed.length ? latency(timed.at(-1).ttft_s[name]) : "–"}`]),
+    legend: [...["p50", "p90"].map((name) => [name, text(name)]), ["faint", "in this time"]],
   });
+}
+
+function drawTraffic({ history: points }) {
   const rate = (point) => point.bytes_per_s;
   drawChart("traffic", points, {
     series: [{ name: "bytes", value: rate, below: () => 0 }, { name: "bytes", value: rate }],
@@ -75,4 +86,10 @@ export function drawCharts({ history: points, others, savings }) {
     label: (value) => `${bytes(value).replace(".0", "")}/s`,
     legend: [["bytes", `${bytes(sum(points.map((point) => point.bytes_per_s * point.span_s)))} in this time`]],
   });
+}
+
+export function drawCharts(shown) {
+  drawCached(shown);
+  drawTtft(shown);
+  drawTraffic(shown);
 }

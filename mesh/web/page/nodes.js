@@ -1,14 +1,27 @@
 // The cluster's problems, the table of nodes with the affected ones first, and the tables of tenants and of prefix breaks.
 
-import { $, bytes, count, fit, percent, put, sum, time } from "./parts.js";
+import { nodeLabels } from "./names.js";
+import { $, bytes, count, fit, isPhone, percent, put, sum, time } from "./parts.js";
 
-export const isSilent = (node) => node.memory_bytes === undefined;
 const NAMES_LISTED_MAX = 3;
+const PHONE_NAME_CHARS = 18;
 
-/** A node's worst problem, in a few words. */
-function problemOf(node, problems) {
-  if (node.state !== "alive") return node.state;
-  return problems.find(({ nodes }) => nodes.includes(node.name))?.cause.replaceAll("_", " ") ?? "";
+/** Whether an agent has not sent its counters. */
+export const isSilent = (node) => node.memory_bytes === undefined;
+
+/** Whether a node of any role has failed, or does not respond. Only those that are no agents have a `role`. */
+export function isDown(node, problems) {
+  const isUnreachable = problems.some(({ cause, nodes }) => cause === "node_unreachable" && nodes.includes(node.name));
+  return node.state !== "alive" || (node.role ? isUnreachable : isSilent(node));
+}
+
+/** A node's worst problem in a few words, and its rank: the lower, the worse. */
+function troubleOf(node, problems) {
+  if (node.state !== "alive") return { trouble: node.state, rank: node.state === "failed" ? 0 : 1 };
+  if (isDown(node, problems)) return { trouble: "not responding", rank: 1 };
+  const worst = problems.find(({ nodes }) => nodes.includes(node.name));
+  if (!worst) return { trouble: "", rank: 4 };
+  return { trouble: worst.cause.replaceAll("_", " "), rank: worst.severity === "problem" ? 2 : 3 };
 }
 
 /** Hidden while the cluster is healthy. */
@@ -32,35 +45,42 @@ function enginesOf({ engines = [], models = [], cache_node }) {
   return `${engines.length > 1 ? `${engines.length} × ` : ""}${names}${states.length ? ` (${states.join(", ")})` : ""}`;
 }
 
-/** Cells of [text, the percentage of a bar]. */
+/** Cells of [text, class, the percentage of a bar]. The first three fit on a phone. */
 function cellsOf(node) {
-  const used = (part, whole) => (whole ? [`${percent(part, whole)} % of ${bytes(whole)}`, percent(part, whole)] : ["–"]);
+  const used = (part, whole) => (whole ? [`${percent(part, whole)} % of ${bytes(whole)}`, "used", percent(part, whole)] : ["–"]);
   const tokens = sum(Object.values(node.prompt_tokens ?? {}));
-  const facts = [[node.name], [node.problem || "alive"], [node.version ?? "–"]];
-  if (node.role) return [...facts, [""], [""], [node.role], [""], [""], [""], [""]];
+  const facts = [[node.label, "name"], [node.trouble || "alive", node.trouble ? "dot wrong" : "dot"]];
+  const version = [node.version ?? "–"];
+  if (node.role) return [...facts, [""], [""], [""], [node.role, "name"], [""], [""], [""], version];
   return [
     ...facts,
+    [tokens ? `${percent(tokens - node.prompt_tokens.computed, tokens)} %` : "–", "n"],
     used(node.held_bytes, node.memory_bytes),
     used(node.disk?.used_bytes, node.disk?.size_bytes),
-    [enginesOf(node)],
-    [node.queue_tokens == null ? "–" : count(node.open_requests)],
-    [node.queue_tokens == null ? "–" : count(node.queue_tokens)],
-    [tokens ? `${percent(tokens - node.prompt_tokens.computed, tokens)} %` : "–"],
-    [isSilent(node) ? "–" : time(node.saved_prefill_s)],
+    [enginesOf(node), "name"],
+    [node.queue_tokens == null ? "–" : count(node.open_requests), "n"],
+    [node.queue_tokens == null ? "–" : count(node.queue_tokens), "n"],
+    [isSilent(node) ? "–" : time(node.saved_prefill_s), "n"],
+    version,
   ];
 }
 
+function labelled(nodes) {
+  const names = nodes.map(({ name }) => name);
+  const labels = isPhone() ? nodeLabels(names, PHONE_NAME_CHARS) : names;
+  return nodes.map((node, n) => ({ ...node, label: labels[n] }));
+}
+
 export function drawNodes({ nodes, others, problems }) {
-  const all = [...nodes, ...others].map((node) => ({ ...node, problem: problemOf(node, problems) }));
-  all.sort((one, other) => !one.problem - !other.problem);
+  const all = labelled([...nodes, ...others]).map((node) => ({ ...node, ...troubleOf(node, problems) }));
+  all.sort((one, other) => one.rank - other.rank);
   fit($("members").tBodies[0], all.length, "tr").forEach((line, y) => {
     const cells = cellsOf(all[y]);
+    line.title = all[y].name;
     fit(line, cells.length, "td").forEach((cell, x) => {
-      const [text, part] = cells[x];
-      const state = all[y].problem ? "dot wrong" : "dot";
-      put(cell, text, x === 1 ? state : part !== undefined ? "used" : x > 5 ? "n" : "");
-      cell.style.setProperty("--part", `${Math.min(part ?? 0, 100)}%`);
-      cell.title = text;
+      const [text, className, part = 0] = cells[x];
+      put(cell, text, className);
+      cell.style.setProperty("--part", `${Math.min(part, 100)}%`);
     });
   });
 }
@@ -80,16 +100,17 @@ export function drawTenants({ tenants }) {
       count(tokens),
       tokens ? `${percent(tokens - (prompt_tokens.computed ?? 0), tokens)} %` : "–",
     ];
-    fit(line, cells.length, "td").forEach((cell, x) => put(cell, cells[x], x ? "n" : ""));
+    fit(line, cells.length, "td").forEach((cell, x) => put(cell, cells[x], x ? "n" : "name"));
   });
 }
 
 /** Hidden while no router has found one. */
 export function drawBreaks({ breaks }) {
+  const classes = ["name", "", "name", "n", "n", "name"];
   $("broken").hidden = !breaks.length;
   fit($("breaks").tBodies[0], breaks.length, "tr").forEach((line, y) => {
     const { model, cause, clients, requests, lost_tokens, advice } = breaks[y];
     const cells = [model, cause, clients.join(", ") || "–", count(requests), count(lost_tokens), advice];
-    fit(line, cells.length, "td").forEach((cell, x) => put(cell, cells[x], x === 3 || x === 4 ? "n" : ""));
+    fit(line, cells.length, "td").forEach((cell, x) => put(cell, cells[x], classes[x]));
   });
 }

@@ -1,7 +1,9 @@
 // What the parts of the page share: numbers as text, and changes to elements that keep the focus.
 
 export const $ = (id) => document.getElementById(id);
+export const isPhone = () => matchMedia("(max-width: 600px)").matches; // as in page.css
 export const count = (number) => number.toLocaleString("en");
+export const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const percent = (part, whole) => (whole ? Math.round((100 * part) / whole) : 0);
 export const sum = (numbers) => numbers.reduce((total, one) => total + (one || 0), 0);
 const scaled = (value, steps) => {

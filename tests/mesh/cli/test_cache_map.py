@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from dataclasses import replace
 from random import Random
 
@@ -55,6 +56,24 @@ def test_map_command_aggregates_a_models_namespaces_and_replicas_in_one_row(cli,
     rows = [line.split()[:3] for line in cli("map", *at(agents, "b")).out.splitlines()]
     assert all(row in rows for row in (["a", "tiny", "68"], ["chat", "tiny", "68"]))
     assert CHAT.id[:12] in cli("map", "--by", "namespace", *at(agents, "b")).out
+
+
+def test_map_by_namespace_tells_adapters_and_revisions_apart_and_shows_no_salt(cli, agents):
+    agents.start("a")
+    mesh = agents.mesh("a")
+    base = Namespace(**SPACE)
+    loaded, unloaded, older, oldest = (
+        replace(base, revision=revision) for revision in ("r lora 1111", "r lora 2222", "older", "oldest")
+    )
+    mesh.tell_load(0, serves={"chat": base, "sql": loaded})
+    for space in (base, with_salt(base, "secret"), loaded, unloaded, older, oldest):
+        put(mesh, space, space.chain(TOKENS))
+
+    text = cli("map", "--by", "namespace", *at(agents, "a")).out
+    rows = [re.split(r"  +", line) for line in text.split("\n\n")[1].splitlines()[1:]]
+    old_names = [f"m #{tag_of(space.revision)[:4]}" for space in (older, oldest)]
+    assert sorted(row[1] for row in rows) == sorted(["chat", "sql", "chat (adapter 2222)", *old_names])
+    assert ("secret" in text, tag_of("secret")[:8] in text) == (False, False)
 
 
 @pytest.mark.long  # 20,000 copies

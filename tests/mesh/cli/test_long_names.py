@@ -14,6 +14,13 @@ pytestmark = pytest.mark.slow  # up to eight agents, and many commands
 
 MODEL = "Qwen/Qwen3-Coder-480B-A35B-Instruct-FP8"
 HUB_SPACE = replace(SPACE, model=MODEL)
+PREFIX = {
+    "key": "ab" * 32, "model": MODEL, "served_as": "", "label": "", "chunks": 390, "gets": 1200, "saved_prefill_s": 900
+}  # fmt: skip
+
+
+def holder(node, run_chunks, tier="ram", **more):
+    return {"node": node, "run_chunks": run_chunks, "tier": tier, **more}
 
 
 def ec2(number):
@@ -108,8 +115,8 @@ def test_map_shows_which_of_eight_nodes_holds_how_much_of_each_prefix(cli, agent
 
     document = json.loads(cli("map", "--by", "prefix", "--json", *at(agents, names[0])).out)
     assert [(prefix["key"], prefix["holders"]) for prefix in document["prefixes"]] == [
-        (hot[-1].hex(), {names[0]: ["ram"] * 4, names[1]: ["ram", "ram", None, None]}),
-        (other[-1].hex(), {names[-1]: ["ram"] * 4}),
+        (hot[-1].hex(), [holder(names[0], 40), holder(names[1], 20)]),
+        (other[-1].hex(), [holder(names[-1], 8)]),
     ]
 
     text = cli("map", *at(agents, names[0]), env={"COLUMNS": "80"}).out
@@ -126,13 +133,12 @@ def test_map_shows_which_of_eight_nodes_holds_how_much_of_each_prefix(cli, agent
 def test_map_of_64_nodes_lists_the_holders(capsys, monkeypatch, name_of, wide):
     names = [name_of(number) for number in range(64)]
     holdings = (
-        dict.fromkeys(names, ["ram"] * 4),
-        {names[5]: ["ram", "ram", "disk", "disk"], names[9]: ["ram"] * 4},
-        dict.fromkeys(names[:30], ["gpu"] * 4),
+        [holder(name, 390) for name in names],
+        [holder(names[5], 390, "disk", fast_chunks=195), holder(names[9], 390)],
+        [holder(name, 390, "gpu", shared_chunks=0) for name in names[:30]],
     )
-    facts = {"model": MODEL, "served_as": "", "label": "", "chunks": 390, "gets": 1200, "saved_prefill_s": 900.0}
     monkeypatch.setenv("COLUMNS", str(wide))
-    print_prefixes([{"key": "ab" * 32, "holders": holders, **facts} for holders in holdings], names)
+    print_prefixes([PREFIX | {"holders": holders} for holders in holdings], names)
 
     text = capsys.readouterr().out
     print(text)
@@ -142,3 +148,26 @@ def test_map_of_64_nodes_lists_the_holders(capsys, monkeypatch, name_of, wide):
 
     ends = [name.partition(".")[0][-3:] for name in (names[9], names[5])]
     assert two.index("MMMM") < two.index(ends[0], 30) < two.index("MMDD") < two.rindex(ends[1])
+
+
+def test_map_tells_a_part_of_a_quarter_from_all_and_from_none_of_it(capsys):
+    print_prefixes([PREFIX | {"holders": [holder("a", 390), holder("b", 389), holder("c", 5)]}], "abcd")
+
+    _, row, legend = capsys.readouterr().out.splitlines()
+    assert (row.split()[-4:], "lower case: in part" in legend) == (["MMMM", "MMMm", "m...", "."], True)
+
+
+@pytest.mark.parametrize("nodes", [2, 20])
+def test_map_tells_apart_names_that_differ_in_their_middle(capsys, monkeypatch, nodes):
+    names = [f"{'x' * 31}{number:02}{'y' * 31}" for number in range(nodes)]
+    monkeypatch.setenv("COLUMNS", "80")
+    print_prefixes([PREFIX | {"holders": [holder(name, 390)]} for name in names[:2]], names)
+
+    text = capsys.readouterr().out
+    assert ("x00y" in text, "x01y" in text, max(map(len, text.splitlines())) <= 80) == (True,) * 3
+
+
+def test_map_names_the_models_of_prefixes_that_differ_only_in_their_adapter(capsys):
+    print_prefixes([PREFIX | {"served_as": name, "holders": [holder("a", 390)]} for name in ("chat", "sql")], "a")
+
+    assert [line.split()[1] for line in capsys.readouterr().out.splitlines()[:3]] == ["model", "chat", "sql"]

@@ -26,9 +26,9 @@ MAP = map_response(
     complete=False,
     entries=12345,
     namespaces=[
-        {"id": "0" * 32, "model": "SmolLM2-135M", "dtype": "bfloat16", "layout": "torch", "shard": [0, 2],
-         "chunks": 12345, "bytes": 1 << 30},
-        {"id": "1" * 32, "model": "", "chunks": 1, "bytes": 1},
+        {"id": "0" * 32, "name": "SmolLM2-135M (rank 0)", "model": "SmolLM2-135M", "dtype": "bfloat16",
+         "layout": "torch", "shard": [0, 2], "chunks": 12345, "bytes": 1 << 30},
+        {"id": "1" * 32, "name": "unknown", "model": "", "chunks": 1, "bytes": 1},
     ],
     nodes=[
         {"name": "n1", "chunks": 12345, "bytes": 1 << 30, "tiers": {"ram": 12345}},

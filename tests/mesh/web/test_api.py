@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 import re
 from collections.abc import Callable
@@ -206,6 +207,19 @@ def test_overview_shows_prefix_length_held_by_each_node() -> None:
     assert document["moves"] == []
 
 
+@pytest.mark.parametrize(
+    ("path", "fields", "status", "says"),
+    [
+        ("locate", {"keys": "AAAA"}, 400, "got 3 bytes"),
+        ("locate", {"prefix": "gone"}, 404, "no longer listed"),
+        ("inspect", {"keys": base64.b64encode(bytes(32)).decode(), "node": "gone"}, 503, "gone is not responding"),
+    ],
+)
+def test_requests_of_the_map_get_explanatory_errors(client: Client, path: str, fields: Any, status: int, says: str):
+    answer = client("POST", f"overview/{path}", fields)
+    assert (answer[0], says in answer[1]["error"]) == (status, True)
+
+
 def test_overview_omits_prefixes_that_no_node_holds() -> None:
     crowd = StubAgents(["n1"])
     crowd.hold(SPACES[0], [bytes([number]) * 32 for number in range(10)], {"n1": 10})
@@ -224,7 +238,7 @@ def test_transfer_rates_are_computed_from_two_samples_of_the_byte_counters(monke
     before = {"a": {"b": 100}, "b": None, "c": {"a": 50}}
     now = {"a": {"b": 300, "c": 40}, "b": {"a": 7}, "c": {"a": 0}, "d": {"a": 9}}
     assert bytes_per_s(before, now, 2.0) == {("b", "a"): 100.0, ("c", "a"): 20.0, ("a", "c"): -25.0}
-    assert bytes_per_s(before, now, RATE_PERIOD_MAX_S) == {}
+    assert bytes_per_s(before, now, RATE_PERIOD_MAX_S) is None
 
 
 @pytest.mark.slow  # fifty journals

@@ -60,7 +60,7 @@ def test_overview_includes_history_engine_load_and_served_model_name(agents, mon
         (60, 40)
     ]
     assert [shown["nodes"][0][name] for name in ("models", "queue_tokens", "open_requests")] == [["smol"], 700, 3]
-    assert shown["namespaces"][0]["served_as"] == "smol"
+    assert shown["namespaces"][0]["name"] == "smol"
 
 
 @pytest.mark.parametrize(

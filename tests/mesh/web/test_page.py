@@ -59,6 +59,8 @@ def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: py
             stack.push_async_callback(close)
             await page.open(f"http://127.0.0.1:{listening.getsockname()[1]}/", width=380)
             await enter(page, "wrong", "This node requires a token.")
+            for mistyped in (f"“{token(KEY)}”", f"\u200b{token(KEY)}", "0" * 100_000):
+                await enter(page, mistyped, "Wrong token for this cluster.")
             await enter(page, token(KEY), "Wrong token for this cluster.")
             await page.until("document.querySelectorAll('td.c').length > 0")
             page.complaints.clear()  # the browser has logged the 401 responses
@@ -83,27 +85,33 @@ def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: py
 
 @pytest.mark.long  # starts a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
-def test_page_shows_the_chunks_of_a_given_prompt_or_label(tmp_path: Path, agents: LocalAgents) -> None:
+def test_page_shows_the_chunks_of_a_prompt_and_of_the_chosen_cell(tmp_path: Path, agents: LocalAgents) -> None:
     agent, mesh = agents.start("a", http_port=0), agents.mesh("a")
+    agents.start("b", join=("a",))
     chain = chain_of(SPACE, 5)
     put(mesh, SPACE, chain[:3])
     with mesh.get(SPACE, chain[:3], deadline_s=1.0) as hit:
         assert hit.count == 3
     mesh.pin(chain[:1], label=MARKUP)
+    put(agents.mesh("b"), SPACE, chain[:2])
+    agents.wait(agent, lambda: agent.node.discovery.map.entries == 2)
     url = f"http://{agents.do(agent.facts)['http_address'].replace('a:', '127.0.0.1:')}/"
     asked = {"space": json.loads(namespace_to_json(SPACE)), "token_ids": range_of(0, 5 * SPACE.chunk_tokens)}
 
     async def scene() -> None:
         async with browser(tmp_path) as page:
             await page.open(url)
-            await page.until("document.querySelector('tr.named') !== null")
+            await page.until("document.querySelector('tr.prefix') !== null")
+            await page.run("tokens.value = 'some text'; tokens.form.requestSubmit()")
+            await page.until("found.textContent.startsWith('No engine has reported its model. Start vLLM')")
+
             await page.run(f"tokens.value = {json.dumps(json.dumps(asked))}; tokens.form.requestSubmit()")
             rows = "[...inspected.querySelectorAll('tbody tr')].map((row) => row.lastChild.textContent)"
             await page.until("!inspected.hidden")
             assert await page.run(rows) == ["ram, pinned", "ram", "ram", "not here", "not here"]
-            await page.run("document.querySelector('tr.named td.c').focus()")
+            await page.run("document.querySelector('tr.prefix td.c + td.c').focus()")
             await page.press("Enter")
-            await page.until(f"inspected.textContent.includes('{MARKUP} at a: it has 1 of 1 chunk')")
+            await page.until(f"inspected.textContent.includes('{MARKUP} at b: it has 2 of 3 chunks')")
             assert page.complaints == []
 
     asyncio.run(scene())
@@ -208,6 +216,7 @@ def test_page_says_what_more_cache_would_give(tmp_path, agents):
             await page.open(f"http://127.0.0.1:{agent.node.http_address.rpartition(':')[2]}/", width=1280)
             await page.until("document.querySelector('#forecast')?.offsetHeight > 0")
             assert await page.run("forecast.textContent") == mesh.top()["savings"]["forecast"]["summary"]
+            assert "add memory" not in await page.run("misses.textContent"), "only the forecast knows whether it helps"
 
     asyncio.run(scene())
 
@@ -245,7 +254,7 @@ async def find(page: Page, tokens: list[int], model: str) -> None:
     """Paste a prompt, and check that the page shows a row for it."""
     await page.run(f"tokens.value = '{json.dumps(tokens)}'; model.value = '{model}'; tokens.focus()")
     await page.press("Enter")
-    await page.until("document.querySelector('tr.asked') !== null")
+    await page.until("!found.hidden")
     assert await page.run("found.textContent") == "A node with an empty cache could fetch 8 of 8 chunks."
     shades = await page.run("[...document.querySelectorAll('tr.asked td.c')].map((cell) => cell.className)")
     assert shades == ["c l0", "c l4", "c l2"]
