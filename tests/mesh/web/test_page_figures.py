@@ -27,6 +27,7 @@ TOKENS = list(range(100 * SPACE.chunk_tokens))
 WORKERS = [f"gpu-worker-0{number}" for number in range(1, 5)]
 TWINS = [f"{'x' * 31}{middle}{'y' * 31}" for middle in ("01", "02")]
 NODES = WORKERS + TWINS
+NARROW = {"width": 520, "height": 800, "deviceScaleFactor": 1, "mobile": False}
 OFTEN = "const later = setTimeout; setTimeout = (work) => later(work, 50)"
 """Makes the page refresh every 50 ms."""
 
@@ -118,6 +119,12 @@ def test_laptop_shows_exact_counts_and_the_charts_whole_period(tmp_path, monkeyp
 
             await check_found_prompt(scene)
             await check_charts(scene)
+
+            # The columns now have room for numbers, but not for level names.
+            await scene.page.call("Emulation.setDeviceMetricsOverride", **NARROW)
+            await scene.page.until("document.querySelector('tr.space th').textContent.includes('…')")
+            assert await scene.page.run("map.classList.contains('few')")
+            await check_columns(scene.page)
 
     asyncio.run(run())
 
