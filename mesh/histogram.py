@@ -37,12 +37,14 @@ class RecentHistogram:
     def __init__(self, bounds_s: tuple[float, ...], now: float) -> None:
         self._bounds_s = bounds_s
         self._began_at = now
-        self._steps: deque[tuple[float, Histogram]] = deque(maxlen=PERIOD_S // STEP_S + 1)
+        self._steps: deque[tuple[float, Histogram]] = deque()
 
     def add(self, seconds: float, now: float) -> None:
         """Count one duration."""
         if not self._steps or now >= self._steps[-1][0] + STEP_S:
             self._steps.append((now, Histogram(self._bounds_s)))
+            while now - self._steps[0][0] > PERIOD_S:
+                self._steps.popleft()
         self._steps[-1][1].add(seconds)
 
     def document(self, now: float) -> RecentDurations:
