@@ -23,13 +23,16 @@ KEYS_BYTES_MAX: Final = 8 * MIB
 12 KiB."""
 PREFIXES_TOLD_MAX: Final = 50
 """The most prefixes that one node reports for `kvmesh top`."""
+PREFIX_MARKS: Final = 4
+
+Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 
 
 class Prefix(msgspec.Struct):
     """A shared prompt prefix, up to the last chunk that gets found in the cache, with its hit statistics."""
 
-    key: Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
-    """The key of its last chunk."""
+    marks: Annotated[list[Key], msgspec.Meta(min_length=PREFIX_MARKS, max_length=PREFIX_MARKS)]
+    """The key of the last chunk in each quarter of the prefix."""
     model: str
     namespace_id: str
     """Without the salt, as in the cluster index."""
@@ -40,6 +43,11 @@ class Prefix(msgspec.Struct):
     """The display name of the prefix."""
     served_as: str = ""
     """The model's name in requests."""
+
+    @property
+    def key(self) -> bytes:
+        """The key of its last chunk."""
+        return self.marks[-1]
 
 
 class PrefixKeys(msgspec.Struct):
@@ -70,7 +78,8 @@ class HotPrefixes:
         if entry is None:
             if len(self._entries) >= 2 * PREFIXES_REMEMBERED_MAX or self._keys_bytes >= 2 * KEYS_BYTES_MAX:
                 self._cut_back()
-            entry = _Entry(Prefix(key, model, namespace_id.hex(), chunks), b"".join(keys[:chunks]))
+            marks = [bytes(keys[-(-chunks * part // PREFIX_MARKS) - 1]) for part in range(1, PREFIX_MARKS + 1)]
+            entry = _Entry(Prefix(marks, model, namespace_id.hex(), chunks), b"".join(keys[:chunks]))
             self._entries[key] = entry
             self._keys_bytes += len(entry.keys)
 
