@@ -1,8 +1,7 @@
 """Reads the input files of ``warm``, ``explain`` and ``breaks``, and detects if they hold requests or plain documents.
 
-Requests are one JSON object, a JSON list or JSON lines: bodies for OpenAI's or Anthropic's API, lines of their batch
-files, conversations in ShareGPT's form, or a gateway's log (`kvmesh.prompts.gateway_logs`).
-JSON without any request is a document.
+Requests are one JSON object, a JSON list or JSON lines, in the forms of `kvmesh.prompts.records`. JSON without any
+request is a document.
 """
 
 from __future__ import annotations
@@ -25,17 +24,14 @@ from typing import IO, Any, Final
 
 from kvmesh.cli.files import STDIN, UNPACKED_BYTES_MAX, json_items, parse_json, text_of
 from kvmesh.discovery.text import decode_text
-from kvmesh.prompts.gateway_logs import Logged, Request, gateway_requests, output_tokens_in, time_in
+from kvmesh.prompts.gateway_logs import Logged, Request
+from kvmesh.prompts.records import logged_in, why_no_request
 from kvmesh.prompts.trace_format import is_trace_start
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.redaction import redacted_value
 
 LINES: Final = (".jsonl", ".ndjson")
 """The suffixes of JSON lines files. Such a file is always parsed as requests, never as a plain document."""
-ENVELOPES: Final = ("body", "params", "request")
-"""The fields in which batch files and logs wrap a request."""
-PROMPT_PATHS: Final = ("/completions", "/responses", "/messages")
-SHAREGPT_ROLES: Final = {"human": "user", "gpt": "assistant", "chatgpt": "assistant", "bard": "assistant"}
 
 
 class NoRequestsError(SettingsError):
@@ -267,39 +263,6 @@ def items_in(raw: IO[bytes], name: str, skips: Callable[[bytes], bool] = lambda 
                 raise SettingsError(f"{name}, line {number}: invalid JSON: {error}") from None
 
 
-def logged_in(where: str, item: Any) -> list[Logged] | None:
-    """The requests in one JSON value; None if the value is neither a request nor a gateway log entry."""
-    entries = gateway_requests(where, item)
-    if entries is not None:
-        return entries
-
-    request = _request(item)
-    if request is None:
-        return None
-    return [Logged(where, request, time=time_in(item), output_tokens=output_tokens_in(item))]
-
-
-def why_no_request(item: Any) -> str:
-    """Why `logged_in` has found no request in a JSON value."""
-    if not isinstance(item, dict):
-        return "it is not a JSON object"
-    if not _has_prompt_url(item):
-        return f'its "url" ends with none of {", ".join(PROMPT_PATHS)}'
-
-    body = _unwrapped(item)
-    if "messages" in body:
-        return 'its "messages" must be a list of objects with a "role"'
-    if "input" in body:
-        return 'it has "input", but no "model"; add that, or rename a plain text to "prompt"'
-    if "prompt" in body:
-        return 'its "prompt" must be a text or a list'
-    return 'it has no "messages", "input" or "prompt"'
-
-
-def _has_prompt_url(item: dict[str, Any]) -> bool:
-    return str(item.get("url", "/completions")).endswith(PROMPT_PATHS)
-
-
 def _begins_with_request(text: str) -> bool:
     """Whether the first JSON value is a request. A corrupt or truncated log must not pass as a document."""
     try:
@@ -307,35 +270,3 @@ def _begins_with_request(text: str) -> bool:
         return logged_in("", first) is not None
     except (ValueError, RecursionError):
         return False
-
-
-def _request(item: Any) -> Request | None:
-    if not isinstance(item, dict) or not _has_prompt_url(item):
-        return None
-
-    body = _unwrapped(item)
-    if _are_objects_with(body.get("conversations"), {"from", "value"}):
-        return _from_sharegpt(body["conversations"])
-
-    is_chat = _are_objects_with(body.get("messages"), {"role"})
-    is_response = "input" in body and ("model" in body or "instructions" in body or "url" in item)
-    is_completion = isinstance(body.get("prompt"), str | list)
-    return body if is_chat or is_response or is_completion else None
-
-
-def _unwrapped(item: dict[str, Any]) -> dict[str, Any]:
-    """The request body inside a line of a batch file or a log, or else `item` itself."""
-    if "messages" in item or "prompt" in item:
-        return item
-    return next((item[name] for name in ENVELOPES if isinstance(item.get(name), dict)), item)
-
-
-def _are_objects_with(value: Any, fields: set[str]) -> bool:
-    return isinstance(value, list) and all(isinstance(item, dict) and fields <= item.keys() for item in value)
-
-
-def _from_sharegpt(turns: list[dict[str, Any]]) -> Request:
-    messages = [
-        {"role": SHAREGPT_ROLES.get(str(turn["from"]), turn["from"]), "content": turn["value"]} for turn in turns
-    ]
-    return {"messages": messages}

@@ -1,4 +1,4 @@
-"""Reads the files of ``kvmesh replay``: routers' traces, request logs, and traces in Mooncake's or WEKA's format.
+"""Reads the files of ``kvmesh replay``: traces of routers, Mooncake and WEKA, request logs, and conversations.
 
 JSON lines are streamed, and only ids are kept of a log's texts.
 """
@@ -17,22 +17,26 @@ import msgspec
 
 from kvmesh.cli.agent_sessions import SessionReader, is_session
 from kvmesh.cli.files import STDIN
-from kvmesh.cli.request_files import ENVELOPES, copy_of_pipe, files_in, items_in, logged_in, why_no_request
+from kvmesh.cli.request_files import copy_of_pipe, files_in, items_in
 from kvmesh.prompts.gateway_logs import Logged
+from kvmesh.prompts.records import ENVELOPES, ends_with_response, logged_in, why_no_request
 from kvmesh.prompts.trace_format import VERSION_FIELD, TraceLine, is_trace_start
 from kvmesh.replay.defaults import TRACE_CHUNK_TOKENS
+from kvmesh.replay.logs import LoggedLines, lines_of_conversation
 from kvmesh.replay.model import TracedRequest
-from kvmesh.replay.recorded import line_of
 from kvmesh.transport.errors import SettingsError
 
 FORM: Final = (
     "a trace is JSON lines with timestamp, input_length, output_length and hash_ids, as `kvmesh router --trace` "
-    "writes them, or a request log, or sessions in WEKA's format"
+    "writes them, or a request log, or conversations, or sessions in WEKA's format"
 )
+PROMPT_FIELDS: Final = frozenset(("messages", "conversations", "input", "prompt", *ENVELOPES))
 EPOCH_S: Final = (1e9, 1e10)
 """The range in which a number looks like a Unix time."""
 UNTIMED_GAP_MS: Final = 1000.0
 SESSION_GAP_MS: Final = 60_000.0
+LIVE_CONVERSATIONS: Final = 200
+"""So many conversations of a data set take turns. If each ran alone, all its turns would hit in the GPUs' caches."""
 
 CUT: Final = "incomplete lines skipped"
 NO_REQUESTS: Final = "files without requests skipped"
@@ -40,6 +44,15 @@ NO_PROMPT: Final = "logged requests skipped, since their prompt is missing, reda
 PARTIAL: Final = "logged requests that lack their tools or system prompt, and so count as too short"
 UNTIMED: Final = 'logged requests without a "timestamp", assumed to be one second apart (see --load)'
 SESSIONS: Final = "sessions, assumed to start a minute apart (see --load), and to pause for five minutes at most"
+CONVERSATIONS: Final = (
+    f"conversations, replayed turn by turn, with up to {LIVE_CONVERSATIONS} at once and a request a second (see --load)"
+)
+ONE_TURN: Final = "conversations without a message from gpt or assistant, which count as one request"
+PREFILLED: Final = (
+    "logged requests that end with the assistant's message, and count as one each (a whole conversation must have "
+    'only "messages" and "tools")'
+)
+NO_USAGE: Final = 'logged requests without "usage", whose responses are estimated from the next turns'
 
 
 class TraceFiles:
@@ -62,6 +75,8 @@ class TraceFiles:
         self._ids: dict[int, int] = {}
         """One object for each id: every turn repeats those of its history."""
         self._sessions = SessionReader(TRACE_CHUNK_TOKENS)
+        self._logged = LoggedLines()
+        self._conversation_turns = 0
         self._read_paths: set[Path] = set()
 
         paths = list(paths)
@@ -78,6 +93,9 @@ class TraceFiles:
                 "traces in Mooncake's format do not mix with routers' traces, logs or sessions: replay them apart"
             )
         self.published.sort(key=lambda request: request.timestamp)
+
+        if estimated := self._logged.estimate_responses():
+            self.remarks[NO_USAGE] = estimated
 
     @property
     def _requests(self) -> int:
@@ -137,7 +155,7 @@ class TraceFiles:
             elif logged is not None:
                 for request in logged:
                     self._add_logged(request)
-            elif fields.keys() & {"messages", "input", "prompt", *ENVELOPES} and "hash_ids" not in fields:
+            elif fields.keys() & PROMPT_FIELDS and "hash_ids" not in fields:
                 raise SettingsError(f"{where} is not a request: {why_no_request(item)}")
             else:  # not strict, since some exporters write integers as 27.0
                 self.published.append(msgspec.convert(item, TracedRequest, strict=False))
@@ -160,15 +178,36 @@ class TraceFiles:
         if logged.request is None or logged.request.get("previous_response_id"):
             self.remarks[NO_PROMPT] += 1
             return
+        if logged.is_conversation:
+            self._add_conversation(logged)
+            return
+
         if logged.gap in ("no_tools", "no_system"):
             self.remarks[PARTIAL] += 1
+        if ends_with_response(logged.request):
+            self.remarks[PREFILLED] += 1
 
         if logged.time is None:
             self.remarks[UNTIMED] += 1
             timestamp = self.recorded[-1].timestamp + UNTIMED_GAP_MS if self.recorded else 0.0
         else:
             timestamp = _milliseconds(logged, self._unit_ms)
-        self._add_line(line_of(logged, timestamp))
+        self._add_line(self._logged.line_of(logged, timestamp))
+
+    def _add_conversation(self, logged: Logged) -> None:
+        """A conversation starts one gap later for each turn of those before it, which keeps the request rate even."""
+        lines = lines_of_conversation(logged)
+        for turn, line in enumerate(lines):
+            line.timestamp = (self._conversation_turns + turn * LIVE_CONVERSATIONS) * UNTIMED_GAP_MS
+        self._conversation_turns += len(lines)
+        self.recorded += lines
+
+        if not lines:
+            self.remarks[NO_PROMPT] += 1
+        elif any(line.output_length for line in lines):
+            self.remarks[CONVERSATIONS] += 1
+        else:
+            self.remarks[ONE_TURN] += 1
 
 
 def size_of(paths: Iterable[Path]) -> int:

@@ -51,8 +51,11 @@ def chain_ids(requests: Sequence[TracedRequest]) -> bool:
     chained: dict[tuple[int, int], int] = {}
     for request in requests:
         parent = -1
-        for index, hash_id in enumerate(request.hash_ids):
-            parent = request.hash_ids[index] = chained.setdefault((parent, hash_id), len(chained))
+        hash_ids = []
+        for hash_id in request.hash_ids:
+            parent = chained.setdefault((parent, hash_id), len(chained))
+            hash_ids.append(parent)
+        request.hash_ids = hash_ids
     return True
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
@@ -44,6 +45,8 @@ class Logged(NamedTuple):
     """When the request arrived, as the log has written it."""
     output_tokens: int = 0
     """The length of the response; 0 if the log lacks it."""
+    is_conversation: bool = False
+    """Whether `request` is a whole conversation from a data set, each of whose responses stands for a request."""
 
 
 def time_in(entry: dict[str, Any]) -> object:
@@ -54,9 +57,10 @@ def time_in(entry: dict[str, Any]) -> object:
 def output_tokens_in(entry: dict[str, Any]) -> int:
     """The length of the response in a log's entry; 0 if it has none."""
     for usage in (entry, _object(entry, "usage"), _object(_object(entry, "response"), "usage")):
-        tokens = usage.get("completion_tokens") or usage.get("output_tokens")
-        if isinstance(tokens, int | float) and 0 < tokens < _OUTPUT_TOKENS_MAX:
-            return int(tokens)
+        with suppress(TypeError, ValueError, OverflowError):
+            tokens = float(usage.get("completion_tokens") or usage.get("output_tokens") or 0)  # it may be a string
+            if 0 < tokens < _OUTPUT_TOKENS_MAX:
+                return int(tokens)
     return 0
 
 

@@ -6,6 +6,7 @@ A line has the fields of Mooncake's traces and a few more. It depends on no othe
 from __future__ import annotations
 
 import hmac
+from collections.abc import Sequence
 from typing import Annotated, Final
 
 import msgspec
@@ -39,7 +40,7 @@ class TraceLine(msgspec.Struct, kw_only=True, omit_defaults=True):
     """What agents store for a token, in all shards; 0 if the engine does not report it."""
     estimated: bool = False
     """The prompt's length and ids come from its text, and not from the engine."""
-    hash_ids: list[int]
+    hash_ids: Sequence[int]
     """One id for each whole chunk of the prompt."""
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -41,7 +41,7 @@ class TracedRequest(msgspec.Struct):
     """The arrival time, in milliseconds."""
     input_length: Annotated[int, msgspec.Meta(ge=1)]
     output_length: Annotated[int, msgspec.Meta(ge=0)]
-    hash_ids: Annotated[list[Annotated[int, msgspec.Meta(ge=0)]], msgspec.Meta(min_length=1)]
+    hash_ids: Annotated[Sequence[Annotated[int, msgspec.Meta(ge=0)]], msgspec.Meta(min_length=1)]
     tenant: Any = None
     """The tenant's name. The ids of different tenants must differ: see `kvmesh.cli.traces.separate_tenants`."""
 
@@ -49,7 +49,7 @@ class TracedRequest(msgspec.Struct):
         """The prompt's weight in a hit rate."""
         return len(self.hash_ids)
 
-    def stored_ids(self) -> list[int]:
+    def stored_ids(self) -> Sequence[int]:
         """The ids of the chunks that the request leaves in the cache."""
         return self.hash_ids
 
@@ -57,7 +57,7 @@ class TracedRequest(msgspec.Struct):
 class RecordedRequest(TracedRequest):
     """A request from a router's trace or a log. Only whole chunks have ids, so a short prompt has none."""
 
-    response_ids: list[int] = msgspec.field(default_factory=list)
+    response_ids: Sequence[int] = msgspec.field(default_factory=list)
     """The chunks that the response completes."""
 
     def blocks(self, chunk_tokens: int) -> float:
@@ -66,7 +66,7 @@ class RecordedRequest(TracedRequest):
 
     def stored_ids(self) -> list[int]:
         """The ids of the prompt and the response."""
-        return self.hash_ids + self.response_ids
+        return [*self.hash_ids, *self.response_ids]
 
 
 class Gpus(msgspec.Struct, frozen=True):

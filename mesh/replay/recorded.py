@@ -1,4 +1,4 @@
-"""Turns one's own traffic into requests for the simulator: routers' traces, and logged requests. No I/O."""
+"""Turns the lines of routers' traces and of logs into requests for the simulator. No I/O."""
 
 from __future__ import annotations
 
@@ -6,46 +6,9 @@ from collections.abc import Sequence
 from itertools import count, islice
 from math import ceil
 
-import msgspec
-
-from kvmesh.limits import CHUNK_TOKENS_DEFAULT
-from kvmesh.prompts.body import Body, first_prompt
-from kvmesh.prompts.content import CHARS_PER_TOKEN, estimated_tokens
-from kvmesh.prompts.gateway_logs import Logged
-from kvmesh.prompts.hashes import hashes_of
-from kvmesh.prompts.trace_format import ID_BITS, VERSION, TraceLine, ids_of_text
+from kvmesh.prompts.trace_format import ID_BITS, TraceLine
 from kvmesh.replay.hints import next_turns
 from kvmesh.replay.model import RecordedRequest
-from kvmesh.transport.errors import SettingsError
-
-
-def line_of(logged: Logged, timestamp: float) -> TraceLine:
-    """The line that a router would record for a logged request, without an engine's report. Raises `SettingsError`."""
-    request = logged.request or {}
-    try:
-        body = msgspec.convert(request, Body)
-        scope = msgspec.json.encode([logged.path, request.get("cache_salt")])
-        hashes = hashes_of(body, scope)
-    except (msgspec.ValidationError, UnicodeError, RecursionError, TypeError, AttributeError) as error:
-        raise SettingsError(f"{logged.where} is not a valid request: {error}") from None
-
-    if hashes is None:  # shorter than a chunk
-        tokens = estimated_tokens(first_prompt(body.prompt) or body.messages or body.input)
-        hash_ids = []
-    else:
-        tokens = hashes.size_bytes // CHARS_PER_TOKEN
-        hash_ids = ids_of_text(hashes, CHUNK_TOKENS_DEFAULT, b"")
-
-    return TraceLine(
-        kvmesh_trace=VERSION,
-        timestamp=timestamp,
-        model=body.model or "",
-        input_length=max(tokens, 1),
-        output_length=logged.output_tokens,
-        chunk_tokens=CHUNK_TOKENS_DEFAULT,
-        estimated=True,
-        hash_ids=hash_ids,
-    )
 
 
 def requests_of(lines: Sequence[TraceLine], chunk_tokens: int) -> list[RecordedRequest]:
@@ -58,7 +21,7 @@ def requests_of(lines: Sequence[TraceLine], chunk_tokens: int) -> list[RecordedR
     return requests
 
 
-def _resampled(line: TraceLine, chunk_tokens: int) -> list[int]:
+def _resampled(line: TraceLine, chunk_tokens: int) -> Sequence[int]:
     """A line's ids for larger chunks. An id stands for a whole prefix, so those in between can be left out."""
     if chunk_tokens == line.chunk_tokens:
         return line.hash_ids

@@ -23,9 +23,10 @@ import pytest
 import typer
 
 import kvmesh.breaks.log
-import kvmesh.cli.request_files
 import kvmesh.cli.trace_files
 import kvmesh.prompts.gateway_logs
+import kvmesh.prompts.records
+import kvmesh.prompts.sharegpt
 from kvmesh.cli import main
 from kvmesh.cli.app import app
 from kvmesh.cli.output import ERROR
@@ -65,7 +66,7 @@ LOGS = [
     [{"log": {"entries": [{"request": request} for request in HAR_REQUESTS]}}],
     [{"timestamp": "2026-01-31T12:00:00Z", "body": {"input": TURNS}, "url": "/v1/responses"}],
 ]
-WORDS = [*words_in(kvmesh.prompts.gateway_logs, kvmesh.cli.request_files), *ROUTER_TRACE[0]]
+WORDS = [*words_in(kvmesh.prompts.gateway_logs, kvmesh.prompts.records, kvmesh.prompts.sharegpt), *ROUTER_TRACE[0]]
 
 TOML = b'name = "n1"\nmemory = "64MiB"\njoin = ["127.0.0.1:1"]\nkeep-share = 0.5\nshutdown-s = 3\n[router]\nport = 1\n'
 SETTINGS = ["memory", "keep-share", "shutdown-s", "mesh-port", "http-port", "label", "quota", "disk", "engine", "bulk"]

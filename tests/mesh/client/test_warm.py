@@ -208,6 +208,18 @@ def test_system_prompt_file_is_sent_verbatim(
     assert engine.requests()[0]["messages"][0]["content"] == " You help.\r\n\n"
 
 
+def test_conversation_is_warmed_with_its_system_prompt_and_tools(
+    mesh: Mesh, engine: TokenCountingEngine, tmp_path: Path, cli: Cli
+) -> None:
+    record = {"system": "You help.", "tools": '[{"name": "weigh"}]', "conversations": [{"from": "human", "value": "a"}]}
+    (tmp_path / "chats.jsonl").write_text(json.dumps(record))
+
+    assert cli("warm", "--engine", engine.url, "--agent", mesh.socket, tmp_path / "chats.jsonl").code == 0
+    (request,) = engine.requests()
+    assert request["messages"][0] == {"role": "system", "content": "You help."}
+    assert request["tools"] == [{"type": "function", "function": {"name": "weigh"}}]
+
+
 @pytest.mark.parametrize("name", ["log.jsonl", "log", "log.gz"])
 def test_warm_command_does_not_hold_its_log_in_memory(
     mesh: Mesh,
