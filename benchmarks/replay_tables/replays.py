@@ -22,7 +22,7 @@ from kvmesh.store import order
 Result = dict[str, Any]
 """The output of ``kvmesh replay --json``."""
 
-COMMON_FLAGS: Final = "--json --seed 1 --model Llama-3.1-70B"
+COMMON_FLAGS: Final = "--json --seed 1 --model Llama-3.1-70B --prefill-halves-at 0"
 CHUNK_TOKENS: Final = {"chat": 512, "coding": 1024}
 """For each trace, the number of prompt tokens that one entry of a request's ``hash_ids`` (one KV chunk) covers."""
 BATCH_PROMPT_CHUNKS: Final = 32

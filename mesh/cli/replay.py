@@ -15,21 +15,11 @@ from kvmesh.cli.options import AsJson, is_given
 from kvmesh.cli.output import human_bytes, print_json, print_note
 from kvmesh.cli.progress import Progress
 from kvmesh.cli.replay_tables import print_runs
-from kvmesh.replay.defaults import (
-    DISK_GB_PER_S,
-    GPU_CACHE_GIB,
-    GPUS,
-    LINK_GBIT,
-    MODEL,
-    OUTPUT_TOKEN_MS,
-    PREFILL_TOKENS_PER_S,
-    TRACE_CHUNK_TOKENS,
-)
+from kvmesh.replay.defaults import DISK_GB_PER_S, GPU_CACHE_GIB, GPUS, LINK_GBIT, MODEL, TRACE_CHUNK_TOKENS
 from kvmesh.settings import DISK_WRITES, parse_size
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
-    from kvmesh.cli.model_config import TokenSize
     from kvmesh.cli.workload import Workload
     from kvmesh.replay.model import Gpus, TracedRequest
     from kvmesh.replay.study import Study
@@ -82,8 +72,8 @@ def replay(
         str,
         typer.Option(
             metavar="NAME|PATH",
-            help="A model of the trace; or, for the KV size, a known model or a config.json or its folder. The default "
-            "applies only if the trace has no KV size.",
+            help="A model of the trace; or, for the KV size and the speed, a known model or a config.json or its "
+            "folder. The default applies only if the trace names no model, and has no KV size.",
         ),
     ] = MODEL,
     kv_bytes_per_token: Annotated[
@@ -98,20 +88,22 @@ def replay(
         str, typer.Option(metavar="NAME", help="fp8, bfloat16, float16 or float32; auto follows the config.json.")
     ] = "auto",
     prefill: Annotated[
-        float, typer.Option(metavar="TOKENS/S", help="Prefill throughput per node.")
-    ] = PREFILL_TOKENS_PER_S,
+        float | None,
+        typer.Option(metavar="TOKENS/S", help="Prefill throughput per node.", show_default="from --model and --gpus"),
+    ] = None,
     prefill_halves_at: Annotated[
         int | None,
         typer.Option(
-            min=1,
+            min=0,
             metavar="TOKENS",
-            help="The position in a prompt at which attention has halved --prefill; about 57000 for Llama 70B.",
-            show_default="one throughput at all positions",
+            help="The position in a prompt at which attention has halved --prefill; 0 for never.",
+            show_default="from --model",
         ),
     ] = None,
     output_token_ms: Annotated[
-        float, typer.Option(min=0, metavar="MS", help="Time per output token (TPOT).")
-    ] = OUTPUT_TOKEN_MS,
+        float | None,
+        typer.Option(min=0, metavar="MS", help="Time per output token (TPOT).", show_default="from --model and --gpus"),
+    ] = None,
     link: Annotated[float, typer.Option(metavar="GBIT", help="Network bandwidth per node, in Gbit/s.")] = LINK_GBIT,
     disk: Annotated[
         list[str], typer.Option(metavar="SIZE|CHUNKS", help="Disk cache per node. Several are compared: 0,4TB.")
@@ -161,8 +153,9 @@ def replay(
 
     It compares kvmesh with sticky sessions, both with the GPUs' caches alone and with local offloading.
     It runs kvmesh's own cache, index and routing code. Engines and network are modeled by their throughput.
-    The defaults are a 70B model on two H100s per node, with 100 Gbit/s links.
+    Unless flags give their speed, it is estimated for the model on H100s, and printed.
     """
+    from kvmesh.cli.replay_model import ModelFlags, assumptions_for
     from kvmesh.cli.workload import read_workload
     from kvmesh.keys.quotas import parse_quotas
     from kvmesh.replay.baselines import POLICIES
@@ -189,8 +182,11 @@ def replay(
     if quotas:
         _note_absent_tenants(quotas.names.values(), workload.requests)
 
-    token = _token_size(workload, wanted_model, kv_cache_dtype, kv_bytes_per_token)
-    chunk_bytes = workload.chunk_tokens * token.size_bytes
+    given_rates = {"prefill": prefill, "prefill_halves_at": prefill_halves_at, "output_token_ms": output_token_ms}
+    model_flags = ModelFlags(wanted_model, kv_bytes_per_token, kv_cache_dtype, given_rates)
+    token_bytes, rates, assumed_fields = assumptions_for(workload, model_flags, gpus)
+
+    chunk_bytes = workload.chunk_tokens * token_bytes
     memories = {size: _chunks(size, "--memory", chunk_bytes) for size in _sizes(memory or (), "--memory")}
     memories = memories or {human_bytes(capacity_chunks * chunk_bytes): capacity_chunks}
     disks = {size: _disk_chunks(size, chunk_bytes) for size in _sizes(disk, "--disk")}
@@ -198,8 +194,8 @@ def replay(
         cache_chunks = _chunks(cache_memory, "--cache-memory", chunk_bytes)
 
     machine = Machine(
-        prefill_tokens_per_s=prefill,
-        output_token_s=output_token_ms / 1000,
+        prefill_tokens_per_s=rates.prefill,
+        output_token_s=rates.output_token_ms / 1000,
         link_bytes_per_s=link * GBIT_BYTES,
         chunk_tokens=workload.chunk_tokens,
         chunk_bytes=chunk_bytes,
@@ -207,18 +203,17 @@ def replay(
         disk_writes_all=disk_write == "all",
         cache_nodes=cache_nodes,
         quotas=quotas,
-        prefill_slowdown=1 / prefill_halves_at if prefill_halves_at else 0.0,
+        prefill_slowdown=1 / rates.prefill_halves_at if rates.prefill_halves_at else 0.0,
     )
 
-    node_gpus = _gpus(gpus, gpu_cache, token.size_bytes, workload)
+    node_gpus = _gpus(gpus, gpu_cache, token_bytes, workload)
     sizes = [
         Sizes(memory_chunks, disk_chunks, cache_chunks or memory_chunks)
         for memory_chunks, disk_chunks in product(memories.values(), disks.values())
     ]
     study = Study(workload.requests, nodes, machine, node_gpus, sizes, policy=policy, load=load, keep=keep, seed=seed)
 
-    size_fields = {"kv_bytes_per_token": token.size_bytes, "kv_bytes_guessed": bool(token.doubt)}
-    runs = [run | size_fields for run in _simulate(study, workload.requests)]
+    runs = [run | assumed_fields for run in _simulate(study, workload.requests)]
 
     if as_json:
         print_json(runs[0] if len(runs) == 1 else {"runs": runs})
@@ -293,20 +288,3 @@ def _chunks(size: str, flag: str, chunk_bytes: int) -> int:
     if not chunks:
         raise SettingsError(f"{flag} {size} is less than one chunk of {human_bytes(chunk_bytes)}: use a larger size")
     return chunks
-
-
-def _token_size(workload: Workload, model: str | None, kv_dtype: str, given: str | None) -> TokenSize:
-    from kvmesh.cli.model_config import SET_SIZE, VALUE_BYTES, TokenSize
-    from kvmesh.cli.workload import token_size
-
-    if kv_dtype not in ("auto", *VALUE_BYTES):
-        raise SettingsError(f"--kv-cache-dtype {kv_dtype!r}: use one of auto, {', '.join(VALUE_BYTES)}")
-    if given is not None:
-        size_bytes = parse_size(given, flag="--kv-bytes-per-token")
-        _check_positive({"--kv-bytes-per-token": size_bytes})
-        return TokenSize(size_bytes)
-
-    size = token_size(workload, model, kv_dtype)
-    if size.doubt:
-        print_note(f"the KV size of {size.size_bytes:,} bytes per token is a guess: {size.doubt}; {SET_SIZE}")
-    return size

@@ -74,6 +74,25 @@ def _print_cluster(run: Document, is_gpu_cache_default: bool) -> None:
     comparison = run["comparison"]
     gpus = f"{counted(comparison['gpus'], 'GPU')} with {human_bytes(comparison['gpu_cache_bytes'])} of KV cache"
     print_wrapped(f"Each node has {gpus}{' (the default: set --gpu-cache)' if is_gpu_cache_default else ''}")
+    _print_rates(run["rates"], comparison["gpus"])
+
+
+def _print_rates(rates: Document, gpus: int) -> None:
+    halves_at = rates["prefill_halves_at_tokens"]
+    slowdown = f", half of that at position {halves_at:,}," if halves_at else " at any position,"
+    output_token = human_duration(rates["output_token_s"])
+    print_wrapped(
+        f"It prefills {rates['prefill_tokens_per_s']:,.0f} tokens/s{slowdown} and takes {output_token} per output token"
+    )
+
+    if not rates["estimated"]:
+        return
+    basis = "an unknown model"
+    if rates["model"]:
+        basis = (
+            f"{rates['model']} ({rates['active_parameters'] / 1e9:,.1f}B active parameters) on {counted(gpus, 'H100')}"
+        )
+    print_wrapped(f"Estimated for {basis}: {', '.join(rates['estimated'])}")
 
 
 def _compared_rows(runs: Sequence[Document]) -> list[Document]:

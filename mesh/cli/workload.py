@@ -1,21 +1,19 @@
-"""Chooses what ``kvmesh replay`` simulates: one model's requests, and the size of a token. Notes each guess."""
+"""Chooses what ``kvmesh replay`` simulates: the requests of one model. Notes each guess."""
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvmesh.cli import traces
-from kvmesh.cli.model_config import KNOWN_MODELS, SET_SIZE, TokenSize, size_by_config, size_by_name
 from kvmesh.cli.output import counted, print_note
 from kvmesh.cli.progress import Progress
 from kvmesh.cli.trace_files import TraceFiles, size_of
 from kvmesh.prompts.content import CHARS_PER_TOKEN
 from kvmesh.prompts.trace_format import TraceLine
-from kvmesh.replay.defaults import MODEL, TRACE_CHUNK_TOKENS
+from kvmesh.replay.defaults import TRACE_CHUNK_TOKENS
 from kvmesh.replay.model import TracedRequest
 from kvmesh.replay.recorded import requests_of
 from kvmesh.transport.errors import SettingsError
@@ -54,38 +52,6 @@ def read_workload(
     if time_unit is None and (doubt := traces.doubt_of_milliseconds(workload.requests)):
         print_note(f"{doubt}: if they are seconds, pass --time-unit s")
     return workload
-
-
-def token_size(workload: Workload, model: str | None, kv_dtype: str) -> TokenSize:
-    """The size of a token: that of another `model` if one is given, else the recorded one, else a guess."""
-    if model is not None and model != workload.model:
-        return _size_of_other(model, workload, kv_dtype)
-
-    if workload.token_bytes:
-        if kv_dtype != "auto":
-            print_note(f"--kv-cache-dtype is ignored, since the trace has the engines' KV size: {SET_SIZE}")
-        return TokenSize(workload.token_bytes)
-
-    known = _size_of(model, kv_dtype) if model else size_by_name(workload.model, kv_dtype)
-    if known is not None:
-        return known
-
-    assumed = _size_of_other(MODEL, workload, kv_dtype)
-    return assumed._replace(doubt=f"it is that of {MODEL}, since neither the trace nor --model gives one")
-
-
-def _size_of(model: str, kv_dtype: str) -> TokenSize | None:
-    if model not in KNOWN_MODELS and os.path.exists(model):
-        return size_by_config(Path(model), kv_dtype)
-    return size_by_name(model, kv_dtype)
-
-
-def _size_of_other(model: str, workload: Workload, kv_dtype: str) -> TokenSize:
-    size = _size_of(model, kv_dtype)
-    if size is None:
-        names = ", ".join(filter(None, (workload.model, *KNOWN_MODELS)))
-        raise SettingsError(f"--model {model!r}: use one of {names}, or the path of a config.json, or {SET_SIZE}")
-    return size
 
 
 def _recorded(lines: list[TraceLine], wanted: str | None, chunk_tokens: int | None) -> Workload:

@@ -113,7 +113,7 @@ class Files:
 
     def trace(self, choices: Choices) -> str:
         file = self._written("trace.jsonl", _changed_lines(choices, choices.of((ROUTER_TRACE, MOONCAKE_TRACE, *LOGS))))
-        return _run("replay", file, "--nodes", "1", "--memory", "1GiB", "--kv-bytes-per-token", "1024")
+        return _run("replay", file, "--nodes=1", "--memory=1GiB", "--kv-bytes-per-token=1024", "--prefill=12300")
 
     def request_log(self, choices: Choices) -> str:
         return _run("breaks", self._written("log.jsonl", _changed_lines(choices, choices.of(LOGS))))

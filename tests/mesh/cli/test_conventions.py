@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.cli.model_config import size_by_config
+from kvmesh.cli.model_config import model_by_config
 from kvmesh.settings import parse_size
-from kvmesh.transport.errors import SettingsError
 from tests.support.cluster import Cluster
 
 LLAMA_8B = {"num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 8, "hidden_size": 4096}
@@ -40,21 +39,22 @@ def test_short_help_flag_equals_long_one(cli, command):
 )
 def test_kv_size_is_read_from_model_config(tmp_path, config, dtype, expected):
     (tmp_path / "config.json").write_text(json.dumps(config), encoding="utf-8-sig")
-    assert size_by_config(tmp_path, dtype).size_bytes == expected
+    assert model_by_config(tmp_path, dtype).token_bytes == expected
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"num_hidden_layers": "many"}', '{"num_hidden_layers": 2}'])
-def test_invalid_model_config_is_refused(tmp_path, text):
+def test_invalid_model_config_is_refused(cli, tmp_path, text):
     (tmp_path / "config.json").write_text(text)
-    with pytest.raises(SettingsError, match="--model"):
-        size_by_config(tmp_path / "config.json", "auto")
+    (tmp_path / "trace").write_text('{"prompt": "a"}')
+    ran = cli("replay", tmp_path / "trace", "--model", tmp_path / "config.json")
+    assert (ran.code, "--model" in ran.err, "--kv-bytes-per-token" in ran.err) == (2, True, True)
 
 
 def test_replay_derives_kv_size_from_model_config_json(cli, tmp_path):
     (tmp_path / "config.json").write_text(json.dumps(DEEPSEEK_V3))
     rows = [{"timestamp": n * 1000, "input_length": 1024, "output_length": 1, "hash_ids": [1, 2]} for n in range(3)]
     (tmp_path / "trace").write_text("\n".join(map(json.dumps, rows)))
-    ran = cli("replay", tmp_path / "trace", "--model", tmp_path, "--kv-cache-dtype", "fp8", "--json")
+    ran = cli("replay", tmp_path / "trace", "--model", tmp_path, "--kv-cache-dtype=fp8", "--prefill=9000", "--json")
     assert json.loads(ran.out)["capacity_bytes"] == 8000 * 512 * 61 * 576
 
 
@@ -80,7 +80,7 @@ def test_older_modelopt_checkpoint_declares_its_fp8_cache_in_a_file_of_its_own(t
     (tmp_path / "config.json").write_text(json.dumps(llama))
     (tmp_path / "hf_quant_config.json").write_text('{"quantization": {"kv_cache_quant_algo": "FP8"}}')
 
-    assert [size_by_config(tmp_path, dtype)[0] for dtype in ("auto", "bfloat16")] == [163_840, 327_680]
+    assert [model_by_config(tmp_path, dtype).token_bytes for dtype in ("auto", "bfloat16")] == [163_840, 327_680]
 
 
 @pytest.mark.parametrize(

@@ -119,10 +119,12 @@ def test_it_says_that_kvmesh_gains_nothing_if_the_gpus_serve_the_trace(replay, s
     assert "2 GPUs with 100.0 GiB of KV cache (the default: set --gpu-cache)" in text
 
 
-def test_released_fields_do_not_depend_on_the_gpus(replay):
+def test_at_given_rates_only_the_comparison_depends_on_the_gpus(replay):
     requests = chats(20, 5, 30)
+    rates = ("--prefill=12300", "--prefill-halves-at=0", "--output-token-ms=40")
     large, small = (
-        replay(requests, "--json", "--gpus", gpus, "--gpu-cache", size) for gpus, size in ((8, "1TiB"), (1, "2GiB"))
+        replay(requests, "--json", *rates, "--gpus", gpus, "--gpu-cache", size)
+        for gpus, size in ((8, "1TiB"), (1, "2GiB"))
     )
     assert large | {"comparison": None} == small | {"comparison": None}
 
@@ -139,7 +141,7 @@ def test_released_fields_do_not_depend_on_the_gpus(replay):
     "capacity", [("--disk", "100GiB", "--disk-write", "all"), ("--cache-nodes", 1, "--cache-memory", "100GiB")]
 )
 def test_offloading_gets_the_same_disks_and_memory(replay, capacity):
-    flags = ("--json", "--gpu-cache", "2GiB", "--memory", "2GiB")
+    flags = ("--json", "--gpu-cache", "2GiB", "--memory", "2GiB", "--prefill", 12_300)
     without, document = (replay(chats(20, 5, 30), *flags, *more) for more in ((), capacity))
     assert rows_of(without)["offloading"]["hit_rate"] < 0.5
     assert rows_of(document)["offloading"]["hit_rate"] == document["unbounded_hit_rate"]

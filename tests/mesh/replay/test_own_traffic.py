@@ -9,6 +9,7 @@ from kvmesh.replay.baselines import POLICIES
 from tests.mesh.cli.input_formats import FORMS, SAVED
 
 START_S = 1_767_225_600
+PREFILL = "--prefill=12300"
 
 
 def line(at_s, ids, **fields):
@@ -38,7 +39,7 @@ def save(tmp_path):
 @pytest.fixture
 def replay(cli):
     def run(*words):
-        ran = cli("replay", *words, "--json")
+        ran = cli("replay", *words, PREFILL, "--json")
         assert ran.code == 0, ran.err
         return json.loads(ran.out) | {"notes": ran.err}
 
@@ -154,7 +155,7 @@ def test_input_without_a_model_is_refused_for_that(cli, save, command):
     ],
 )
 def test_ambiguous_input_is_refused(cli, save, row, flag, said):
-    ran = cli("replay", save([line(0, [1]), row]), flag)
+    ran = cli("replay", save([line(0, [1]), row]), PREFILL, flag)
     assert (ran.code, said in ran.err) == (2, True)
 
 
@@ -168,13 +169,13 @@ def test_comparison_has_the_result_of_each_single_run(cli, replay, save):
     ]
     assert [run | {"notes": ""} for run in replay(*flags)["runs"]] == singles
 
-    _, sized, compared, conclusions = cli("replay", *flags, env={"COLUMNS": "80"}).out.split("\n\n")
+    _, sized, compared, conclusions = cli("replay", *flags, PREFILL, env={"COLUMNS": "80"}).out.split("\n\n")
     rows = [row.split()[:3] for row in sized.splitlines() if "GiB" in row]
     assert rows == [["1MiB", "1GiB", "75.0%"], ["4MiB", "1GiB", "75.0%"]]
     assert (compared.count("local offloading"), conclusions.count("gains nothing")) == (4, 4)
 
 
 def test_progress_bar_is_shown_on_a_terminal(cli, save):
-    ran = cli("replay", save([line(0, [1])]), "--disk=0,9", env={"FORCE_COLOR": "1", "TERM": "xterm"})
+    ran = cli("replay", save([line(0, [1])]), "--disk=0,9", PREFILL, env={"FORCE_COLOR": "1", "TERM": "xterm"})
     assert "simulating" in ran.err
     assert "100%" in ran.err

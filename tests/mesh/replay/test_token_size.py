@@ -39,7 +39,7 @@ def size_of(cli, tmp_path):
         if isinstance(model, dict):
             (tmp_path / "config.json").write_text(json.dumps(model))
             model = tmp_path
-        ran = cli("replay", trace, "--model", model, "--capacity-chunks=1", "--json", *flags)
+        ran = cli("replay", trace, "--model", model, "--capacity-chunks=1", "--prefill=9000", "--json", *flags)
         return json.loads(ran.out)["capacity_bytes"] / 512, ran.err
 
     return run
@@ -65,3 +65,34 @@ def test_size_of_an_unknown_architecture_is_called_a_guess(size_of, fields):
     size_bytes, note = size_of(config("nemotron_h", 9, 2, 128) | fields)
     assert size_bytes == 4096
     assert re.search("is a guess.*nemotron_h.*--kv-bytes-per-token", note)
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"attention_chunk_size": 8192, "no_rope_layers": []}, 65_536),
+        ({"no_rope_layers": [1, 0] * 24}, 131_072),
+        ({"layer_types": [*["chunked_attention"] * 3, "full_attention"] * 12}, 65_536),
+        ({"attention_chunk_size": None}, 196_608),
+    ],
+)
+def test_llama_4_stores_its_full_attention_layers_and_checkpoints(size_of, fields, expected):
+    text_config = config("llama4_text", 48, 8, 128, **fields)
+    assert size_of({"model_type": "llama4", "text_config": text_config}) == (expected, "")
+    assert size_of("meta-llama/Llama-4-Scout-17B-16E-Instruct") == (65_536, "")
+
+
+@pytest.mark.parametrize(
+    ("model_type", "fields", "full_layers"),
+    [
+        ("gemma2", {}, 12),
+        ("cohere2", {}, 6),
+        ("gemma3_text", {"sliding_window_pattern": 8}, 3),
+        ("exaone4", {"sliding_window_pattern": "LLLG"}, 6),
+        ("jamba", {"attn_layer_period": 8}, 3),
+        ("zamba2", {"layers_block_type": ["mamba", "mamba", "hybrid"] * 8}, 8),
+    ],
+)
+def test_other_patterns_of_layers_are_recognized(size_of, model_type, fields, full_layers):
+    size_bytes, _ = size_of(config(model_type, 24, 3, 128, **fields))
+    assert size_bytes == full_layers * 2048
