@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from kvmesh.cli.output import (
     NOTHING,
@@ -18,31 +18,35 @@ from kvmesh.cli.output import (
     print_wrapped,
     printable,
 )
-from kvmesh.replay.conclusion import GPU_CACHES, KVMESH, OFFLOADING
+from kvmesh.replay.conclusion import SET_UPS
 
 TENANTS_SHOWN_MAX = 10
-SET_UPS = {GPU_CACHES: "GPU caches alone", OFFLOADING: "local offloading", KVMESH: "kvmesh"}
+OVERLOADED = "overloaded"
+
+
+def _figure(title: str, text: Callable[[Document], str], **options: bool) -> Column:
+    """A column of results. A simulation that was stopped has none."""
+    return Column(title, lambda row: NOTHING if _is_stopped(row) else text(row), number=True, **options)
+
+
+HIT_RATE = Column("hit rate", lambda row: OVERLOADED if _is_stopped(row) else f"{row['hit_rate']:.1%}", number=True)
 COMPARED = (
     Column("memory", lambda row: row["memory"], number=True),
     Column("disk", lambda row: row["disk"], number=True),
     Column("set-up", lambda row: SET_UPS[row["name"]]),
-    Column("hit rate", lambda row: f"{row['hit_rate']:.1%}", number=True),
-    Column("prefill", lambda row: _gpu_hours(row["prefill_gpu_hours"]), number=True),
-    Column("mean TTFT", lambda row: human_duration(row["ttft_s"]["mean"]), number=True),
-    Column("p50", lambda row: human_duration(row["ttft_s"]["p50"]), number=True, wide=True),
-    Column("p90", lambda row: human_duration(row["ttft_s"]["p90"]), number=True, spare=True),
+    HIT_RATE,
+    _figure("prefill", lambda row: _gpu_hours(row["prefill_gpu_hours"])),
+    _figure("mean TTFT", lambda row: human_duration(row["ttft_s"]["mean"])),
+    _figure("p50", lambda row: human_duration(row["ttft_s"]["p50"]), wide=True),
+    _figure("p90", lambda row: human_duration(row["ttft_s"]["p90"]), spare=True),
 )
 SIZED = (
     Column("memory", lambda run: run["memory"], number=True),
     Column("disk", lambda run: run["disk"] if run["disk_bytes"] else NOTHING, number=True),
-    Column("hit rate", lambda run: f"{run['hit_rate']:.1%}", number=True),
-    Column("prefill load", lambda run: f"{run['load']['mean']:.0%}", number=True),
-    Column(
-        "disk writes",
-        lambda run: human_bytes(run["disk_bytes_written"]) if run["disk_bytes"] else NOTHING,
-        number=True,
-    ),
-    Column("transferred", lambda run: human_bytes(run["bytes_moved"]), number=True),
+    HIT_RATE,
+    _figure("prefill load", lambda run: f"{run['load']['mean']:.0%}"),
+    _figure("disk writes", lambda run: human_bytes(run["disk_bytes_written"]) if run["disk_bytes"] else NOTHING),
+    _figure("transferred", lambda run: human_bytes(run["bytes_moved"])),
 )
 
 
@@ -52,7 +56,7 @@ def print_runs(runs: Sequence[Document], sizes: Sequence[tuple[str, str]], *, is
     _print_cluster(runs[0], is_gpu_cache_default)
 
     print_line("\nkvmesh's agents alone, as if the GPUs cached nothing:")
-    if len(runs) == 1:
+    if len(runs) == 1 and not _is_stopped(runs[0]):
         print_table((Column("metric"), Column("value", number=True)), _rows(runs[0]))
     else:
         print_table(SIZED, runs)
@@ -65,6 +69,10 @@ def print_runs(runs: Sequence[Document], sizes: Sequence[tuple[str, str]], *, is
     print_line("")
     for run in runs:
         print_wrapped(f"{_sizes_text(run) if len(runs) > 1 else ''}{run['comparison']['conclusion']}")
+
+
+def _is_stopped(result: Document) -> bool:
+    return result["hit_rate"] is None
 
 
 def _print_cluster(run: Document, is_gpu_cache_default: bool) -> None:

@@ -12,7 +12,7 @@ FULL_ATTENTION_TYPES: Final = frozenset(
     ("full_attention", "attention", "hybrid", "indexed_attention", "deepseek_sparse_attention")
 )
 """The layers that keep every token. The others have a window, an attention chunk, a recurrent state, or no cache.
-Source: ``ALLOWED_ATTN_LAYER_TYPES`` and its older names, in transformers' configuration_utils.py."""
+Source: ``ALLOWED_ATTN_LAYER_TYPES`` and its older names, in the module ``transformers.configuration_utils``."""
 FULL_ATTENTION_INTERVALS: Final = {"gemma2": 2, "gemma3_text": 6, "cohere2": 4, "llama4_text": 4}
 """In these model types every n-th layer has full attention, unless the config says otherwise. Published ones leave
 that to the defaults of transformers' classes."""

@@ -19,6 +19,7 @@ from kvmesh.replay.engine import Outcome, SimulatedEngine
 from kvmesh.replay.events import EventQueue
 from kvmesh.replay.model import Job, Machine, OnRequest, TracedRequest
 from kvmesh.replay.offloading import LocalOffloading
+from kvmesh.replay.overload import has_waited_too_long
 from kvmesh.replay.replay import distribution
 from kvmesh.replay.sessions import previous_turns
 
@@ -126,8 +127,11 @@ class Comparison:
 def summary(outcomes: Sequence[Outcome], gpus: int) -> dict[str, Any]:
     """The JSON fields of one simulation. `gpus`: those of one node."""
     blocks = sum(outcome.blocks for outcome in outcomes)
+    prefill_s = sum(outcome.prefill_s for outcome in outcomes)
+    ttft_s = distribution(outcome.ttft_s for outcome in outcomes)
     return {
         "hit_rate": sum(outcome.cached_chunks for outcome in outcomes) / blocks,
-        "prefill_gpu_hours": gpus * sum(outcome.prefill_s for outcome in outcomes) / 3600,
-        "ttft_s": distribution(outcome.ttft_s for outcome in outcomes),
+        "prefill_gpu_hours": gpus * prefill_s / 3600,
+        "ttft_s": ttft_s,
+        "is_overloaded": has_waited_too_long(ttft_s["mean"], prefill_s / len(outcomes)),
     }

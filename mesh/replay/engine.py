@@ -16,6 +16,7 @@ from typing import Protocol
 
 from kvmesh.replay.events import EventQueue
 from kvmesh.replay.model import SLICE_TOKENS, STEP_TOKENS, Job, Machine
+from kvmesh.replay.overload import check_queue
 from kvmesh.routing.gpu_cache import GpuCache
 from kvmesh.routing.prompt import ChunkedPrompt
 
@@ -83,6 +84,8 @@ class SimulatedEngine:
         blocks = job.sent.prompt._replace(keys=keys, tokens=request.input_length + request.output_length)
 
         self._waiting.append(_Sequence(job, blocks, on_end))
+        if self._machine.stops_if_overloaded:
+            check_queue(len(self._waiting), self._events.now - self._waiting[0].job.arrived_s)
         self._begin_step()
 
     # --- admission and loads -----------------------------------------------------------------------------------------

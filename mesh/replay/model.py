@@ -103,6 +103,8 @@ class Machine(msgspec.Struct, frozen=True):
     prefill_slowdown: float = 0.0
     gpus: Gpus | None = None
     """None: the engines have no cache of their own."""
+    stops_if_overloaded: bool = False
+    """Whether a long queue at an engine ends the simulation with `OverloadedError`."""
 
     @property
     def prefill(self) -> PrefillCost:

@@ -19,6 +19,7 @@ from typing import Any
 from kvmesh.fetch.price import prefill_work
 from kvmesh.replay.cluster import Policy, SimulatedMesh
 from kvmesh.replay.model import Job, Machine, OnRequest, TracedRequest
+from kvmesh.replay.overload import check_queue
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 
 
@@ -102,6 +103,8 @@ class Replay:
 
         engine = self._engines[job.node]
         engine.waiting.append(job)
+        if self._machine.stops_if_overloaded:
+            check_queue(len(engine.waiting), self._events.now - engine.waiting[0].arrived_s)
         self._run_queue(engine)
 
     def _run_queue(self, engine: _SerialEngine) -> None:

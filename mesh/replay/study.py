@@ -5,7 +5,7 @@ They are independent of each other, so their results do not depend on the order 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 from itertools import batched
@@ -19,11 +19,15 @@ from kvmesh.replay.comparison import Comparison, summary
 from kvmesh.replay.conclusion import GPU_CACHES, KVMESH, OFFLOADING, conclude
 from kvmesh.replay.hints import hints
 from kvmesh.replay.model import Gpus, Machine, OnRequest, TracedRequest
+from kvmesh.replay.overload import OverloadedError, falls_behind
 from kvmesh.replay.replay import Replay, unbounded
 from kvmesh.replay.workers import Result, Simulation
 
 MESH_COST: Final = 10
 """A simulation with kvmesh takes about so many times as long as one with sticky sessions."""
+STOPPED: Final = {"hit_rate": None, "prefill_gpu_hours": None, "ttft_s": None, "is_overloaded": True}
+STOPPED_ALONE: Final = {"hit_rate": None, "ttft_s": None, "load": None}
+"""The results of simulations that were stopped: in the comparison, and of the agents alone."""
 
 
 class Sizes(NamedTuple):
@@ -56,7 +60,7 @@ class Study:
     ) -> None:
         self._requests = requests
         self._nodes = nodes
-        self._machine = machine
+        self._machine = replace(machine, stops_if_overloaded=True)
         self._gpus = gpus
         self._policy = policy
         self._sizes = sizes
@@ -70,18 +74,23 @@ class Study:
         if load is not None and self._span_s:
             self._speed = self._span_s * load * nodes * machine.prefill_tokens_per_s / work
 
+        duration_s = self._span_s / self._speed
+        ideal_prefill_s = work / nodes / machine.prefill_tokens_per_s
+        self._ideal_load = ideal_prefill_s / duration_s if duration_s else None
+        self._falls_behind = falls_behind(ideal_prefill_s, duration_s)
+
         self._comparison = Comparison(requests, nodes, machine.chunk_tokens, self._speed)
 
     def simulations(self) -> list[Simulation]:
         """One with the GPUs' caches alone, and three for each size."""
-        simulations = [Simulation(self._with_gpu_caches, 1)]
+        simulations = [_simulation(self._with_gpu_caches, 1, STOPPED)]
         for sizes in self._sizes:
             machine = replace(self._machine, disk_chunks=sizes.disk_chunks, cache_chunks=sizes.cache_chunks)
             with_gpus = replace(machine, gpus=self._gpus)
             simulations += [
-                Simulation(partial(self._agents_alone, machine, sizes.memory_chunks), MESH_COST),
-                Simulation(partial(self._with_offloading, with_gpus, sizes.memory_chunks), 1),
-                Simulation(partial(self._with_kvmesh, with_gpus, sizes.memory_chunks), MESH_COST),
+                _simulation(partial(self._agents_alone, machine, sizes.memory_chunks), MESH_COST, STOPPED_ALONE),
+                _simulation(partial(self._with_offloading, with_gpus, sizes.memory_chunks), 1, STOPPED),
+                _simulation(partial(self._with_kvmesh, with_gpus, sizes.memory_chunks), MESH_COST, STOPPED),
             ]
         return simulations
 
@@ -123,14 +132,19 @@ class Study:
             "trace": {"duration_s": self._span_s, "chunk_tokens": machine.chunk_tokens},
             "speed": self._speed,
             "keep_hints": len(self._keeps),
+            "requests": len(self._requests),
             **agents_alone,
             "unbounded_hit_rate": self._ideal_hit_rate,
+            "unbounded_load": self._ideal_load,
             "comparison": comparison,
         }
 
     def _compared(self, gpu_caches: Result, offloading: Result, kvmesh: Result) -> Result:
         rows = {GPU_CACHES: gpu_caches, OFFLOADING: offloading, KVMESH: kvmesh}
-        conclusion = conclude(gpu_caches, offloading, kvmesh)
+        if self._falls_behind:
+            rows = {name: row | {"is_overloaded": True} for name, row in rows.items()}
+
+        conclusion = conclude(rows[GPU_CACHES], rows[OFFLOADING], rows[KVMESH], self._ideal_load)
         return {
             "gpus": self._gpus.count,
             "gpu_cache_bytes": self._gpus.cache_tokens * self._machine.chunk_bytes // self._machine.chunk_tokens,
@@ -138,3 +152,15 @@ class Study:
             "has_gain": conclusion.has_gain,
             "conclusion": conclusion.text,
         }
+
+
+def _simulation(run: Callable[[OnRequest], Result], cost: int, stopped: Result) -> Simulation:
+    """`stopped`: its result if it is overloaded before its end."""
+
+    def run_until_overloaded(on_request: OnRequest) -> Result:
+        try:
+            return run(on_request)
+        except OverloadedError:
+            return stopped
+
+    return Simulation(run_until_overloaded, cost)

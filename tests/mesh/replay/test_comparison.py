@@ -183,7 +183,8 @@ def test_gpu_cache_that_no_prompt_fits_into_is_named(replay):
 )
 def test_conclusion(offloading, kvmesh, has_gain, text):
     rows = [
-        {"prefill_gpu_hours": hours, "ttft_s": {"mean": ttft_s}} for hours, ttft_s in ((100, 1), offloading, kvmesh)
+        {"prefill_gpu_hours": hours, "ttft_s": {"mean": ttft_s}, "is_overloaded": False}
+        for hours, ttft_s in ((100, 1), offloading, kvmesh)
     ]
-    conclusion = conclude(*rows)
+    conclusion = conclude(*rows, 0.5)
     assert (conclusion.has_gain, conclusion.text[: len(text)]) == (has_gain, text)
