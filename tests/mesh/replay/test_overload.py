@@ -31,6 +31,7 @@ def replay(cli, tmp_path):
     return run
 
 
+@pytest.mark.slow  # three replays
 def test_overload_gets_no_verdict_but_a_remedy_that_works(replay):
     comparison = replay(distinct(101, 0.5), "--json")["comparison"]
 
@@ -41,6 +42,7 @@ def test_overload_gets_no_verdict_but_a_remedy_that_works(replay):
         assert replay(distinct(101, 0.5), "--json", remedy)["comparison"]["has_gain"] is False
 
 
+@pytest.mark.slow  # fills a queue of a thousand requests
 @pytest.mark.parametrize(("gap_s", "arrivals_max"), [(0.1, 600), (0, 2100)])
 def test_simulation_stops_when_a_queue_keeps_growing(replay, monkeypatch, gap_s, arrivals_max):
     arrivals = []
