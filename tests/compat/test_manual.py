@@ -30,7 +30,7 @@ CHANGED = {
     "second_copies_held_bytes",
     "second_copy_bytes",
 }
-NEW_DEFAULTS = {"--key-file", "--transports"}
+NEW_DEFAULTS = {"--key-file", "--output-token-ms", "--prefill", "--prefill-halves-at", "--transports"}
 CLI = typer.main.get_command(app)
 
 
