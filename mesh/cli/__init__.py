@@ -35,6 +35,7 @@ Flags:
     config            checks the TOML file
     units             durations and percentages as values
     prompts           the prompt flags of locate, route and explain, and tokenization
+    replay_model      the KV size and the rates that replay assumes
     peers             the node that --peer names
 
 Files:

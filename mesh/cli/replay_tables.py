@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from kvmesh.cli.output import (
     NOTHING,
@@ -18,31 +18,35 @@ from kvmesh.cli.output import (
     print_wrapped,
     printable,
 )
-from kvmesh.replay.conclusion import GPU_CACHES, KVMESH, OFFLOADING
+from kvmesh.replay.conclusion import SET_UPS
 
 TENANTS_SHOWN_MAX = 10
-SET_UPS = {GPU_CACHES: "GPU caches alone", OFFLOADING: "local offloading", KVMESH: "kvmesh"}
+OVERLOADED = "overloaded"
+
+
+def _figure(title: str, text: Callable[[Document], str], **options: bool) -> Column:
+    """A column of results. A simulation that was stopped has none."""
+    return Column(title, lambda row: NOTHING if _is_stopped(row) else text(row), number=True, **options)
+
+
+HIT_RATE = Column("hit rate", lambda row: OVERLOADED if _is_stopped(row) else f"{row['hit_rate']:.1%}", number=True)
 COMPARED = (
     Column("memory", lambda row: row["memory"], number=True),
     Column("disk", lambda row: row["disk"], number=True),
     Column("set-up", lambda row: SET_UPS[row["name"]]),
-    Column("hit rate", lambda row: f"{row['hit_rate']:.1%}", number=True),
-    Column("prefill", lambda row: _gpu_hours(row["prefill_gpu_hours"]), number=True),
-    Column("mean TTFT", lambda row: human_duration(row["ttft_s"]["mean"]), number=True),
-    Column("p50", lambda row: human_duration(row["ttft_s"]["p50"]), number=True, wide=True),
-    Column("p90", lambda row: human_duration(row["ttft_s"]["p90"]), number=True, spare=True),
+    HIT_RATE,
+    _figure("prefill", lambda row: _gpu_hours(row["prefill_gpu_hours"])),
+    _figure("mean TTFT", lambda row: human_duration(row["ttft_s"]["mean"])),
+    _figure("p50", lambda row: human_duration(row["ttft_s"]["p50"]), wide=True),
+    _figure("p90", lambda row: human_duration(row["ttft_s"]["p90"]), spare=True),
 )
 SIZED = (
     Column("memory", lambda run: run["memory"], number=True),
     Column("disk", lambda run: run["disk"] if run["disk_bytes"] else NOTHING, number=True),
-    Column("hit rate", lambda run: f"{run['hit_rate']:.1%}", number=True),
-    Column("prefill load", lambda run: f"{run['load']['mean']:.0%}", number=True),
-    Column(
-        "disk writes",
-        lambda run: human_bytes(run["disk_bytes_written"]) if run["disk_bytes"] else NOTHING,
-        number=True,
-    ),
-    Column("transferred", lambda run: human_bytes(run["bytes_moved"]), number=True),
+    HIT_RATE,
+    _figure("prefill load", lambda run: f"{run['load']['mean']:.0%}"),
+    _figure("disk writes", lambda run: human_bytes(run["disk_bytes_written"]) if run["disk_bytes"] else NOTHING),
+    _figure("transferred", lambda run: human_bytes(run["bytes_moved"])),
 )
 
 
@@ -52,7 +56,7 @@ def print_runs(runs: Sequence[Document], sizes: Sequence[tuple[str, str]], *, is
     _print_cluster(runs[0], is_gpu_cache_default)
 
     print_line("\nkvmesh's agents alone, as if the GPUs cached nothing:")
-    if len(runs) == 1:
+    if len(runs) == 1 and not _is_stopped(runs[0]):
         print_table((Column("metric"), Column("value", number=True)), _rows(runs[0]))
     else:
         print_table(SIZED, runs)
@@ -67,6 +71,10 @@ def print_runs(runs: Sequence[Document], sizes: Sequence[tuple[str, str]], *, is
         print_wrapped(f"{_sizes_text(run) if len(runs) > 1 else ''}{run['comparison']['conclusion']}")
 
 
+def _is_stopped(result: Document) -> bool:
+    return result["hit_rate"] is None
+
+
 def _print_cluster(run: Document, is_gpu_cache_default: bool) -> None:
     traffic = f"{counted(run['requests'], 'request')} in {human_age(run['trace']['duration_s'])}"
     print_wrapped(f"{traffic} on {counted(run['nodes'], 'node')}; KV cache per token: {_token_size(run)}")
@@ -74,6 +82,25 @@ def _print_cluster(run: Document, is_gpu_cache_default: bool) -> None:
     comparison = run["comparison"]
     gpus = f"{counted(comparison['gpus'], 'GPU')} with {human_bytes(comparison['gpu_cache_bytes'])} of KV cache"
     print_wrapped(f"Each node has {gpus}{' (the default: set --gpu-cache)' if is_gpu_cache_default else ''}")
+    _print_rates(run["rates"], comparison["gpus"])
+
+
+def _print_rates(rates: Document, gpus: int) -> None:
+    halves_at = rates["prefill_halves_at_tokens"]
+    slowdown = f", half of that at position {halves_at:,}," if halves_at else " at any position,"
+    output_token = human_duration(rates["output_token_s"])
+    print_wrapped(
+        f"It prefills {rates['prefill_tokens_per_s']:,.0f} tokens/s{slowdown} and takes {output_token} per output token"
+    )
+
+    if not rates["estimated"]:
+        return
+    basis = "an unknown model"
+    if rates["model"]:
+        basis = (
+            f"{rates['model']} ({rates['active_parameters'] / 1e9:,.1f}B active parameters) on {counted(gpus, 'H100')}"
+        )
+    print_wrapped(f"Estimated for {basis}: {', '.join(rates['estimated'])}")
 
 
 def _compared_rows(runs: Sequence[Document]) -> list[Document]:

@@ -14,7 +14,7 @@ import typer
 
 from kvmesh.cli import options
 from kvmesh.cli.files import read_text
-from kvmesh.cli.options import AgentSocket, AsJson
+from kvmesh.cli.options import AgentSocket, AsJson, ConfigFile
 from kvmesh.cli.output import counted, human_bytes, human_duration, print_json, print_line, print_note
 from kvmesh.cli.progress import Progress
 from kvmesh.settings import parse_duration
@@ -55,6 +55,7 @@ def warm(
         str, typer.Option("--format", metavar="auto|text|requests", help="What the files are; auto: by their content.")
     ] = "auto",
     agent: AgentSocket = None,
+    config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> int:
     """Warm the cache by having an engine prefill documents.
@@ -75,7 +76,7 @@ def warm(
     with ExitStack() as stack:
         inputs = [DocumentFile(path, form, stack) for path in dict.fromkeys(files)]
         documents = sum(map(len, inputs))
-        mesh = stack.enter_context(options.open_mesh(agent))
+        mesh = stack.enter_context(options.open_mesh(agent, config))
         progress = stack.enter_context(Progress("warming", documents))
         try:
             done = mesh.warm(
