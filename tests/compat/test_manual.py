@@ -30,7 +30,15 @@ CHANGED = {
     "second_copies_held_bytes",
     "second_copy_bytes",
 }
-NEW_DEFAULTS = {"--config", "--key-file", "--output-token-ms", "--port", "--prefill", "--prefill-halves-at", "--transports"}
+NEW_DEFAULTS = {
+    "--config",
+    "--key-file",
+    "--output-token-ms",
+    "--port",
+    "--prefill",
+    "--prefill-halves-at",
+    "--transports",
+}
 CLI = typer.main.get_command(app)
 
 
