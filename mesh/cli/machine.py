@@ -144,9 +144,10 @@ def _host(node: AgentNodeFlags, agent_flags: AgentFlags, log_level: str, config:
         return findings
 
     local = with_local_router(findings, bind_address(node.bind), settings.mesh_port, settings.key_file)
-    if local is findings and config is not None and settings.join:  # no node runs here
+    has_no_node = local is findings
+    if has_no_node and config is not None and settings.join:
         with contextlib.suppress(KVMeshError):  # the checks of the seeds and the key say why
-            findings += _cluster(None, settings.key_file, config)
+            return findings + _cluster(None, settings.key_file, config)
     return local
 
 

@@ -49,7 +49,11 @@ class Api:
     def routes(self) -> list[web.RouteDef]:
         """The HTTP routes of the web UI, the API and the metrics."""
         views = self._queries.views
-        collected = {"top": self._top, "nodes": self._nodes, "map": views.map_and_models}
+        collected: dict[str, Callable[[], Awaitable[object]]] = {
+            "top": self._top,
+            "nodes": self._nodes,
+            "map": views.map_and_models,
+        }
         return [
             *(web.get(path, partial(_file, PAGE / name)) for path, name in PAGE_PATHS.items()),
             web.get("/metrics", self._metrics),

@@ -33,6 +33,7 @@ def test_users_settings_are_removed_and_downloads_keep_their_proxy():
 
     assert environment == {
         "KVMESH_SOCKET": NO_AGENT,
+        "KVMESH_CONFIG": "/dev/null",
         "KVMESH_VLLM": "python",
         "https_proxy": "http://proxy:3128",
         "no_proxy": ".example.com,localhost,127.0.0.1,::1",

@@ -102,7 +102,7 @@ def start_agent(flags: Sequence[str], log: Path) -> dict[str, Any]:
         ) as starter,
     ):
         assert starter.stdout is not None
-        line = starter.stdout.readline()
+        line = next((line for line in starter.stdout if line.startswith(b"{")), None)  # UCX logs to stdout
 
     facts: dict[str, Any] = json.loads(line) if line else {"error": f"see {log}"}
     if "error" in facts:

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from kvmesh.cli.launch.engines import EngineCommand
 
 RUN_FLAGS_SHOWN: Final = ("config", "memory", "engine", "socket", "disk", "as_json")
-OWN_PARAMETERS: Final = ("command", "as_json", "engine")
-"""The parameters of ``run`` that it does not pass to the agent. ``--engine`` is for this engine alone."""
+OWN_PARAMETERS: Final = ("command", "as_json")
+"""The parameters of ``run`` that it does not pass to the agent."""
 
 
 def run(
@@ -103,7 +103,7 @@ def _ensure_agent(context: typer.Context, settings: AgentSettings, config: Path 
             return _start_agent(context, settings, config)
 
     print_note(f"this host's agent runs already, at {settings.socket}")
-    if ignored := {flag.partition("=")[0] for flag in _typed_flags(context)} - {"--config", "--socket"}:
+    if ignored := {flag.partition("=")[0] for flag in _typed_flags(context)} - {"--config", "--socket", "--engine"}:
         print_note(f"it keeps its settings: to apply {', '.join(sorted(ignored))}, run `kvmesh stop` first")
     return None
 
@@ -177,7 +177,8 @@ def _place_in_cluster(settings: AgentSettings) -> tuple[str, list[str]]:
     from kvmesh.cli.launch.host_agent import service_manager
 
     if service_manager() == "Kubernetes":  # each pod has its own address
-        return advertised_address(settings.join, is_v6=True) or "127.0.0.1", []
+        addresses = (advertised_address(settings.join, is_v6=is_v6) for is_v6 in (False, True))
+        return next(filter(None, addresses), "127.0.0.1"), []
 
     try:
         with kvmesh.connect(settings.socket) as mesh:
@@ -208,8 +209,7 @@ def stop(*, agent: AgentSocket = None, config: ConfigFile = None, as_json: AsJso
     """Stop this host's agent. It first drains its cache to its disks or its peers.
 
     That is what SIGTERM does, within the agent's --shutdown-s, and this command waits for it. `kvmesh drain` can take
-    longer, and reports what has moved, but needs a peer. Engines keep serving.
-    The exit code is 1 if no agent runs.
+    longer, and reports what has moved, but needs a peer. Engines keep serving. The exit code is 1 if no agent runs.
     """
     from kvmesh.cli.launch.host_agent import agent_process, stop_process
 

@@ -154,7 +154,7 @@ def test_prefix_break_report_shows_old_and_new_text_with_control_codes_escaped(b
 @pytest.mark.parametrize("line", [b"{", b"7", b'{"level": "info"}', b'{"messages": [], "tools": 1}', b"\xff"])
 def test_invalid_log_line_is_reported_with_its_line_number(breaks, line):
     ran = breaks(b'{"prompt": "x"}\n\n' + line, "--json")
-    assert (ran.code, ran.out, "line 3" in ran.err) == (2, "", True)
+    assert (ran.code, "line 3" in ran.err, json.loads(ran.out).keys()) == (2, True, {"error"})
 
 
 @pytest.mark.parametrize(

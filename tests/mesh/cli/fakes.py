@@ -94,7 +94,7 @@ class FakeClusterClient:
     def stats(self) -> Any:
         return self.documents.get("stats", {})
 
-    def map(self) -> Any:
+    def map(self, *, with_prefixes: bool = False) -> Any:
         return self._document("map")
 
     def top(self) -> Any:

@@ -78,7 +78,7 @@ def test_api_responses_match_cli_and_openapi_schema(client: Client, agents: Loca
         assert status == 200, document
         check_response(description, name, document)
     mesh = agents.mesh("a")
-    assert client("GET", "map")[1] == mesh.map()
+    assert client("GET", "map")[1] == mesh.map(with_prefixes=True)
     space = json.loads(descriptions.namespace_to_json(SPACE))
     for fields in (prompt, {"space": space, "token_ids": TOKENS}):
         assert client("POST", "locate", fields)[1] == mesh.locate(chain_of(SPACE, 5))
