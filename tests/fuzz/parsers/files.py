@@ -81,7 +81,7 @@ def open_cases(folder: Path) -> Iterator[list[Case]]:
         patch.setattr(typer.main, "get_command", lambda _: commands)
         patch.setattr(agent_process, "run", lambda *_: None)
         patch.setattr("kvmesh.cli.node_flags.start_logging", lambda *_: None)
-        patch.setattr("kvmesh.cli.entry._fail_unexpectedly", _raise)
+        patch.setattr("kvmesh.cli.entry._bug_sentence", _raise)
         patch.setattr("kvmesh.purge.replication.CATCH_UP_S", 0.0)  # the state folder names a peer that never comes
 
         files = Files(folder)

@@ -74,6 +74,7 @@ LASTING_QUERIES = (
 )
 """They would leave the agents without chunks for the rest of the run."""
 MEMBER_QUERIES = [kind for kind in typing.get_args(queries.ClusterQuery) if kind not in LASTING_QUERIES]
+READER_QUERIES = (*READ_ONLY_QUERIES, queries.RouteQuery, queries.LastGetsQuery, queries.RequestsQuery)
 LONG_POLL_S = 0.02
 """When a call that still waits is cancelled."""
 
@@ -118,13 +119,13 @@ class Nodes:
         self._agents.run(self._session.close())
 
     def read_only_query(self, choices: Choices) -> str:
-        kind = choices.of((*READ_ONLY_QUERIES, queries.RouteQuery) if choices.below(8) else MEMBER_QUERIES)
+        kind = choices.of(READER_QUERIES if choices.below(8) else MEMBER_QUERIES)
         query = msgspec.msgpack.encode(typed(choices, kind, KNOWN | {"tokens": [40, bytes(160)]}))
         query = choices.maybe_damaged(query, 8)
 
         outcome = self._call(self._node.handle_reader, CALL_PREFIX + query)
         if outcome != "refused":
-            assert isinstance(queries.decode(query), (*READ_ONLY_QUERIES, queries.RouteQuery)), "it needs the key"
+            assert isinstance(queries.decode(query), READER_QUERIES), "it needs the key"
         return outcome
 
     def member_call(self, choices: Choices) -> str:

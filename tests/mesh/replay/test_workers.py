@@ -105,7 +105,8 @@ def test_no_worker_outlives_the_command(arguments, end, code, said):
         end(replay.pid, workers[0])
         out, err = replay.communicate(timeout=60)
 
-        assert (replay.returncode, out, err.partition(" (")[0]) == (code, "", said)
+        assert (replay.returncode, err.partition(" (")[0]) == (code, said)
+        assert out.startswith('{"error"') if said else not out
         wait_until(lambda: all(map(has_ended, workers)), 10, "the workers end")
 
 
@@ -113,5 +114,5 @@ def test_error_in_a_worker_is_reported_as_in_one_process(arguments):
     with started("study.Study._with_kvmesh = lambda *_: 1 / 0", arguments) as replay:
         out, err = replay.communicate(timeout=60)
 
-    assert (replay.returncode, out) == (2, "")
+    assert (replay.returncode, out.startswith('{"error"')) == (2, True)
     assert err.startswith("kvmesh: internal error: ZeroDivisionError")
