@@ -14,7 +14,6 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from random import Random
 from statistics import median
-from typing import NoReturn
 
 from benchmarks.support.cores import READING, SERVING, on
 from benchmarks.support.figures import Call, Figure, Prepared, in_turns, main, timed
@@ -29,7 +28,8 @@ from kvmesh.discovery.messages import Entries, EntriesRequest, Identity, Journal
 from kvmesh.node.journal_writer import JournalWriter
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
-from kvmesh.queries.query_handler import QueryHandler
+from kvmesh.protocol.queries.table import Access, QueryTable
+from kvmesh.queries.cluster_views import ClusterViews
 from kvmesh.store.chunk import Chunk
 from kvmesh.transport import Transport, codec, open_zmq
 
@@ -243,15 +243,12 @@ def _served(node: Discovery) -> Iterator[str]:
         process.join()
 
 
-def _no_stats() -> NoReturn:
-    raise AssertionError("this benchmark asks for no statistics")
-
-
 def _serve(node: Discovery, pipe: Connection) -> None:
-    handler = QueryHandler(node, _no_stats, _no_call)
+    table = QueryTable("controller")
+    ClusterViews(node, _no_call, None).add_queries(table)
 
     async def answer(request: bytes) -> bytes:
-        answer = handler.answer(request[1:])
+        answer = table.answer(request[1:], Access.MEMBER)
         assert isinstance(answer, bytes)
         return answer
 

@@ -21,7 +21,7 @@ from benchmarks.support.agents import ZMQ_ONLY, Agent, agents, range_of, space
 from benchmarks.support.figures import Figure, main
 from kvmesh.disk.record import Record, pack
 from kvmesh.disk.volume import Volume
-from kvmesh.store.label_table import label_set, pack_labels
+from kvmesh.keys.label_sets import label_set, pack_labels
 from kvmesh.transport.checksum import checksum
 
 PAGE: Final = 4096

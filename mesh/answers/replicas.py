@@ -140,7 +140,7 @@ class Agents:
         return ""
 
 
-def ask(client: ClusterClient, query: queries.ClusterQuery) -> dict[str, Any]:
+def ask(client: ClusterClient, query: queries.Query) -> dict[str, Any]:
     """Send a query for which clients have no method."""
     return client._ask(query)  # noqa: SLF001 - no public API
 

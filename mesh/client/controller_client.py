@@ -1,6 +1,6 @@
 """The client of any node, over its mesh port.
 
-A node answers there with the same documents as on an agent's socket (`kvmesh.queries.query_handler`). Synchronous, one
+A node answers there with the same documents as on an agent's socket (`kvmesh.protocol.queries.table`). Synchronous, one
 query at a time.
 """
 
@@ -49,7 +49,7 @@ class ControllerClient(ClusterClient):
         self._runner.run(self._transport.close())
         self._runner.close()
 
-    def _ask(self, query: queries.ClusterQuery) -> dict[str, Any]:
+    def _ask(self, query: queries.Query) -> dict[str, Any]:
         timeout_s = CALL_TIMEOUT_S
         if isinstance(query, queries.PurgeQuery):
             timeout_s += queries.PURGE_STEP_S
@@ -75,7 +75,7 @@ class ControllerClient(ClusterClient):
         document: dict[str, Any] = msgspec.json.decode(response)
         return document
 
-    def _ask_without_key(self, query: queries.ClusterQuery) -> dict[str, Any]:
+    def _ask_without_key(self, query: queries.Query) -> dict[str, Any]:
         """Drop the user's own key, for a node with ``--insecure``."""
         self._runner.run(self._transport.close())
         self._access = None

@@ -13,8 +13,8 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from kvmesh.keys.label_sets import LABEL_SET_BYTES
 from kvmesh.store.extents import page_aligned
-from kvmesh.store.label_table import LABEL_SET_BYTES
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.errors import SettingsError
 

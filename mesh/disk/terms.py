@@ -9,8 +9,8 @@ import time
 from collections.abc import Collection, Iterable
 
 from kvmesh.disk.record import Record
+from kvmesh.keys.label_sets import mark_in, pack_labels, unpack_labels, with_mark, without_mark
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.label_table import mark_in, pack_labels, unpack_labels, with_mark, without_mark
 from kvmesh.store.retention import Keep, RetentionTable
 
 

@@ -15,8 +15,8 @@ from typing import Annotated, Final
 
 import msgspec
 
+from kvmesh.keys.label_sets import UNREADABLE_LABEL
 from kvmesh.protocol.messages import KEEP_S_MAX, LABEL_CHARS_MAX
-from kvmesh.store.label_table import UNREADABLE_LABEL
 
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 

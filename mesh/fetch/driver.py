@@ -15,13 +15,13 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, Protocol
 
+from kvmesh.fetch.estimates import FetchRequest
 from kvmesh.fetch.events import (
     Action,
     ChunkAlreadyStored,
     CommitChunks,
     Event,
     FailChunks,
-    FetchRequest,
     FetchStarted,
     FinishFetch,
     Holder,
@@ -37,8 +37,8 @@ from kvmesh.fetch.plan import ReadPlan
 from kvmesh.fetch.read import HolderRead, ReadRegistry
 from kvmesh.fetch.relay import Referrals
 from kvmesh.keys.namespace import parent_of
+from kvmesh.protocol.messages import ReserveRefusal
 from kvmesh.protocol.reasons import Reason
-from kvmesh.store.chunk import ReserveRefusal
 
 QUIET_S: Final = 0.4
 """The source node of a handover gets a liveness probe after an interval of this length without a chunk. So an

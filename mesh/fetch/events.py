@@ -6,49 +6,11 @@ events and actions do.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from typing import Self
 
 import msgspec
 
-from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.reasons import Reason
-from kvmesh.transport.interface import Slice
-
-
-class FetchRequest(msgspec.Struct, frozen=True):
-    """The parameters of a fetch: the namespace, the slice of each chunk (if any), and the time limits."""
-
-    space_id: bytes
-    chunk_bytes: int
-    """The size of a whole chunk."""
-    chunk_tokens: int
-    deadline: float
-    """When the fetch ends at the latest, on the fetcher's clock."""
-    prefill_tokens_per_s: float | None = None
-    """The prefill throughput of the requesting engine. None: the fetch is not compared with a prefill."""
-    part: Slice | None = None
-    shards: int = 1
-    """For estimates only: the number of shards fetched concurrently as one load. The caller sums their times."""
-    stall_s: float = math.inf
-    """The caller gives up if the holders send nothing for this long."""
-    is_transient: bool = False
-    """See `Chunk.is_transient`."""
-    evicts_kept: bool = True
-    """Whether retained chunks may be evicted as a last resort."""
-
-    @classmethod
-    def of(
-        cls, space: Namespace, deadline: float, prefill_tokens_per_s: float | None = None, part: Slice | None = None
-    ) -> Self:
-        """A request for chunks of `space`."""
-        return cls(space.id_bytes, space.chunk_bytes, space.chunk_tokens, deadline, prefill_tokens_per_s, part)
-
-    @property
-    def size_bytes(self) -> int:
-        """The size of what is fetched of each chunk."""
-        return self.part.bytes if self.part is not None else self.chunk_bytes
 
 
 class Holder(msgspec.Struct, eq=False):

@@ -12,7 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from kvmesh.fetch.events import FetchRequest
+from kvmesh.fetch.estimates import FetchRequest
 from kvmesh.protocol.reasons import Reason
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.store import Owner, Store

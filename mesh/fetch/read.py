@@ -16,12 +16,12 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvmesh.discovery.limits import WIRE_WARNING_INTERVAL_S
-from kvmesh.disk import OWN_DISK
-from kvmesh.fetch.events import ChunkFailed, ChunksReceived, Event, FetchRequest, Holder, ReadFinished
+from kvmesh.fetch.estimates import FetchRequest
+from kvmesh.fetch.events import ChunkFailed, ChunksReceived, Event, Holder, ReadFinished
 from kvmesh.fetch.rates import PeerPath, Rates
 from kvmesh.fetch.survey import HolderMap
 from kvmesh.protocol.reasons import Reason
-from kvmesh.protocol.responses.agent_stats import ReadStats
+from kvmesh.protocol.responses.agent_stats import OWN_DISK, ReadStats
 from kvmesh.store.arena import Arena
 from kvmesh.store.store import Store
 from kvmesh.transport.interface import Landing, Outcome, Reader, Want

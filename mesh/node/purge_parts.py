@@ -12,9 +12,13 @@ from kvmesh.disk.volume import FOLDER
 from kvmesh.fetch.read import ReadRegistry
 from kvmesh.node.process import MeshProcess
 from kvmesh.node.purge_followers import PurgeFollowers
+from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.queries import LabelCopiesQuery
+from kvmesh.protocol.queries.table import Access, QueryTable
 from kvmesh.provenance.fact_log import FactLog
+from kvmesh.provenance.old_roster import custodies_of
 from kvmesh.purge.agent_steps import AgentSteps
-from kvmesh.purge.custodies import DiskCustodies, custodies_of
+from kvmesh.purge.custodies import DiskCustodies
 from kvmesh.purge.log_file import HEADS, is_lasting
 from kvmesh.purge.purger import NodePurger
 from kvmesh.routing.engine_loads import EngineLoads
@@ -42,7 +46,7 @@ class PurgeParts:
         are_ephemeral: bool,
     ) -> None:
         self._replication = node.purges
-        self._facts = held.provenance
+        self._held = held
         self._disks = disks
         self._are_ephemeral = are_ephemeral
 
@@ -53,6 +57,14 @@ class PurgeParts:
         for disk in disks:
             disk.members = self.custodies.members
             disk.is_held_back = True
+
+    def add_queries(self, table: QueryTable) -> None:
+        """Have `table` take the labels of copies."""
+        table.add(LabelCopiesQuery, Access.MEMBER, self._label_copies)
+
+    async def _label_copies(self, query: LabelCopiesQuery) -> dict[str, list[str]]:
+        was_unlabelled = await self._held.label_copies(unpack_keys(query.keys), query.label)
+        return {"absent": self.custodies.absent() if was_unlabelled else []}
 
     async def peek_at_disks(self) -> None:
         """Read the disks' logs while the memory is empty. Later, their old purges would delete new chunks."""
@@ -69,7 +81,7 @@ class PurgeParts:
 
     async def open_provenance(self, file: FactLog, chunks: Iterable[bytes] | None = None) -> None:
         """See `Provenance.open`."""
-        self._replication.publish(custodies_of(await self._facts.open(file, chunks)))
+        self._replication.publish(custodies_of(await self._held.provenance.open(file, chunks)))
 
     async def open_disk(self, disk: Disk) -> None:
         """Let a loaded disk serve, once it has applied the purges that it has missed."""

@@ -17,17 +17,27 @@ import os
 from collections.abc import Iterable, Mapping
 from concurrent.futures import Executor
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
 from kvmesh.discovery.gossip.private_file import replace_private
-from kvmesh.disk.holder import Claim
 from kvmesh.transport.file_status import exists
 
 HEADS: Final = {version: b'{"format": "kvmesh provenance", "version": %d}\n' % version for version in (1, 2)}
 
 log = logging.getLogger(__name__)
+
+
+class Claim(Protocol):
+    """An agent's claim to the disk that has the file."""
+
+    @property
+    def taken_by(self) -> object | None:
+        """An agent that has opened the disk since."""
+
+    def guard(self) -> None:
+        """Raises `OSError` if another agent has opened the disk."""
 
 
 class FactLog:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from kvmesh.protocol.queries.purge_log import Name
+from kvmesh.protocol.queries.purge_log import Custody, Name
 
 Sighting = tuple[str, int, bool, float]
 """The name and epoch of an agent with ``--ephemeral-disks``, whether it has left in order, and when it was seen."""
@@ -33,3 +33,19 @@ class OldRoster(msgspec.Struct):
 
     agents: list[OldAgent] = []
     ephemeral: list[Sighting] = []
+
+
+def custodies_of(roster: OldRoster) -> list[Custody]:
+    """The agents with disks in a file of a release up to 0.7.0, in which disks have no ids."""
+    ephemeral = {(name, epoch) for name, epoch, _, _ in roster.ephemeral}
+    return [
+        Custody(
+            f"the disks of {agent.name}",
+            agent.name,
+            agent.epoch,
+            agent.slot,
+            is_ephemeral=(agent.name, agent.epoch) in ephemeral,
+            is_gone=agent.is_gone or not agent.has_disks,
+        )
+        for agent in roster.agents
+    ]

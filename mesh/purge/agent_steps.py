@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from kvmesh.keys.descriptions import tag_of
+from kvmesh.keys.label_sets import mark_in
 from kvmesh.keys.salt_marks import salt_mark
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries.purge_log import Tombstone
@@ -18,7 +19,6 @@ from kvmesh.protocol.queries.purges import LaggingEngine, PurgeStepAnswer, Purge
 from kvmesh.purge.custodies import DiskCustodies
 from kvmesh.purge.matching import Matcher
 from kvmesh.purge.purger import POLL_S, SAVE_S, TALLIES_MAX, NodePurger, Tally
-from kvmesh.store.label_table import mark_in
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from kvmesh.discovery import Discovery, Member
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import Call, ask_peer
-from kvmesh.protocol.queries.purge_log import Custody, LogEntry, Tombstone, new_id
+from kvmesh.protocol.queries.purge_log import Custody, LogEntry, PurgeLogQuery, Tombstone, TombstonesQuery, new_id
 from kvmesh.protocol.queries.purges import (
     PURGE_STEP_S,
     CensusAnswer,
@@ -37,9 +37,9 @@ from kvmesh.protocol.queries.purges import (
     PurgeStepQuery,
     Step,
 )
-from kvmesh.purge.agent_steps import AgentSteps
+from kvmesh.protocol.queries.table import Access, QueryTable
 from kvmesh.purge.census import NAMES_SHOWN_MAX, Census, census_of, live_members
-from kvmesh.purge.matching import tombstone_of
+from kvmesh.purge.log import tombstone_of
 from kvmesh.purge.replication import LogReplication
 from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.errors import CallerError
@@ -56,6 +56,9 @@ SIMILAR_SHOWN_MAX: Final = 3
 SILENT: Final = "it does not respond at its mesh port, and follows the purge as soon as it does"
 STILL_ERASING: Final = "it is still erasing them, and goes on with that: a longer --timeout waits for it"
 OTHER_PROTOCOL: Final = "it speaks another mesh protocol, and follows the purge once it is upgraded"
+
+type AgentStep = Callable[[PurgeStepQuery], Awaitable[PurgeStepAnswer]]
+"""Runs a step on the agent in this process."""
 
 
 @dataclass(slots=True)
@@ -80,13 +83,24 @@ class NodePurge:
 class Purges:
     """The part that every node has in purges. Only an agent has `steps`."""
 
-    def __init__(self, discovery: Discovery, call: Call, replication: LogReplication, steps: AgentSteps | None) -> None:
+    def __init__(self, discovery: Discovery, call: Call, replication: LogReplication, steps: AgentStep | None) -> None:
         self.discovery = discovery
         self.replication = replication
         self._call = call
         self._steps = steps
         self._jobs: BoundedDict[str, asyncio.Task[dict[str, Any]]] = BoundedDict(JOBS_MAX)
         self._tasks: set[asyncio.Task[dict[str, Any]]] = set()
+
+    def add_queries(self, table: QueryTable) -> None:
+        """Have `table` answer the queries of purges."""
+        table.add(PurgeQuery, Access.MEMBER, self.lead)
+        table.add(CensusQuery, Access.MEMBER, self.answer)
+        table.add(PurgeStepQuery, Access.MEMBER, self.answer)
+        table.add(PurgeLogQuery, Access.MEMBER, self.replication.answer)
+        table.add(TombstonesQuery, Access.MEMBER, self._tombstones)
+
+    def _tombstones(self, query: TombstonesQuery) -> object:
+        return self.replication.tombstones_for_engine(query.epoch, query.version)
 
     async def lead(self, query: PurgeQuery) -> dict[str, Any]:
         """Start a purge, or go on waiting for it. Returns its result or an `error`; empty while it is running."""
@@ -116,7 +130,7 @@ class Purges:
         if isinstance(query, PurgeStepQuery):
             if query.step == "wait":  # the agent may have restarted
                 self.replication.log.learn([query.tombstone])
-            return None if self._steps is None else await self._steps.answer(query)
+            return None if self._steps is None else await self._steps(query)
 
         answer = census_of(query, self.discovery, self.replication.log)
         answer.is_recorded = query.syncs and await self.replication.flush()

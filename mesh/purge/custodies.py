@@ -19,7 +19,6 @@ from kvmesh.disk.disk import Disk
 from kvmesh.disk.holder import DiskUser
 from kvmesh.disk.slots import Members
 from kvmesh.protocol.queries.purge_log import Custody, LogEntry
-from kvmesh.provenance.old_roster import OldRoster
 from kvmesh.purge.replication import LogReplication
 
 LOCK_EXPIRY_S: Final = 120.0
@@ -104,19 +103,3 @@ class DiskCustodies:
                 corrected.append(self._claim(custody.id))
         if corrected:
             self._purges.publish(corrected)
-
-
-def custodies_of(roster: OldRoster) -> list[Custody]:
-    """The agents with disks in a file of a release up to 0.7.0, in which disks have no ids."""
-    ephemeral = {(name, epoch) for name, epoch, _, _ in roster.ephemeral}
-    return [
-        Custody(
-            f"the disks of {agent.name}",
-            agent.name,
-            agent.epoch,
-            agent.slot,
-            is_ephemeral=(agent.name, agent.epoch) in ephemeral,
-            is_gone=agent.is_gone or not agent.has_disks,
-        )
-        for agent in roster.agents
-    ]

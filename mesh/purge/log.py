@@ -19,8 +19,11 @@ from typing import Final
 import msgspec
 import xxhash
 
+from kvmesh.keys.descriptions import tag_of
+from kvmesh.keys.label_sets import bit_positions, label_set
+from kvmesh.keys.salt_marks import salt_mark
 from kvmesh.protocol.queries import purge_log
-from kvmesh.protocol.queries.purge_log import Custody, LogEntry, Tombstone
+from kvmesh.protocol.queries.purge_log import Custody, LogEntry, Selector, Tombstone
 
 GONE_KEPT_MAX: Final = 4096
 """How many custodies are kept of disks that are gone. The others all stay: their disks may return."""
@@ -105,3 +108,15 @@ def _key(entry: LogEntry) -> str | Custody:
 
 def _hash(entry: LogEntry) -> int:
     return xxhash.xxh3_64_intdigest(msgspec.msgpack.encode(_key(entry))) >> 1
+
+
+def tombstone_of(id_: str, by: Selector, value: str, *, unattributed: bool = False) -> Tombstone:
+    """The tombstone of a purge. That of a model still lacks its `served`."""
+    return Tombstone(
+        id_,
+        by,
+        value if by == "model" else tag_of(value),
+        bits=tuple(bit_positions(label_set(value))) if by == "label" else (),
+        mark=salt_mark(value) if by == "salt" else 0,
+        unattributed=unattributed,
+    )

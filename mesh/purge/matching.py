@@ -7,12 +7,11 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
-from kvmesh.keys.descriptions import TAIL_LAYOUT, tag_of
+from kvmesh.keys.descriptions import TAIL_LAYOUT
+from kvmesh.keys.label_sets import PENDING, UNKNOWN, LabelSet, bit_positions, mark_in, without_mark
 from kvmesh.keys.prompts import SGLANG_LAYOUT
-from kvmesh.keys.salt_marks import salt_mark
 from kvmesh.protocol.queries.purge_log import Selector, Tombstone, is_of
 from kvmesh.provenance.facts import Origin, Provenance
-from kvmesh.store.label_table import PENDING, UNKNOWN, LabelSet, label_set, mark_in, without_mark
 
 SERVER_LAYOUTS: Final = ("vllm", f"{TAIL_LAYOUT}vllm", SGLANG_LAYOUT)
 """These engines may serve a model under any name, and have a cache of their own."""
@@ -20,18 +19,6 @@ VERDICTS_MAX: Final = 65_536
 
 Verdict = tuple[Tombstone | None, Collection[Tombstone]]
 """A tombstone that matches, and those for which the chunk's owner is unknown."""
-
-
-def tombstone_of(id_: str, by: Selector, value: str, *, unattributed: bool = False) -> Tombstone:
-    """The tombstone of a purge. That of a model still lacks its `served`."""
-    return Tombstone(
-        id_,
-        by,
-        value if by == "model" else tag_of(value),
-        bits=tuple(_positions(label_set(value))) if by == "label" else (),
-        mark=salt_mark(value) if by == "salt" else 0,
-        unattributed=unattributed,
-    )
 
 
 class Matcher:
@@ -103,7 +90,7 @@ class Matcher:
         if match is not None or not self._by_last_bit:
             return match
 
-        candidates = (self._by_last_bit.get(bit, {}).items() for bit in _positions(without_mark(labels)))
+        candidates = (self._by_last_bit.get(bit, {}).items() for bit in bit_positions(without_mark(labels)))
         return next((tombstone for each in candidates for wanted, tombstone in each if labels & wanted == wanted), None)
 
 
@@ -123,10 +110,3 @@ def _unknown(origin: Origin | None, labels: LabelSet) -> Iterator[Selector]:
     lacks_mark = origin is not None and has_salt_marks(origin) and not labels & PENDING
     if not mark_in(labels) and (origin is None or origin.salt is None or lacks_mark):
         yield "salt"
-
-
-def _positions(labels: LabelSet) -> Iterator[int]:
-    while labels:
-        position = labels.bit_length() - 1
-        labels ^= 1 << position
-        yield position

@@ -13,19 +13,15 @@ from itertools import islice
 from typing import Final
 
 from kvmesh.discovery import Discovery
-from kvmesh.disk import OWN_DISK
-from kvmesh.fetch.events import FetchRequest
-from kvmesh.fetch.fetcher import Estimate
+from kvmesh.fetch.estimates import Estimate, FetchRequest
 from kvmesh.fetch.price import PrefillCost, fetch_s
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
-from kvmesh.protocol.reasons import Reason
+from kvmesh.protocol.responses.agent_stats import OWN_DISK
 from kvmesh.protocol.responses.explain import ExplainedChunk, ExplainResponse, MissedChunks
 from kvmesh.queries.load_prediction import Prediction
-from kvmesh.queries.local_node import LocalNode
-from kvmesh.queries.misses import MissReasons
+from kvmesh.queries.local_agent import LocalAgent, LocalCache
 from kvmesh.routing import parameters
-from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import CallerError
 
 EXPLAINED_CHUNKS_MAX: Final = 4096
@@ -36,10 +32,10 @@ HOLDERS_NAMED_MAX: Final = 8
 class Explainer:
     """Answers *explain* queries from this process's cluster index."""
 
-    def __init__(self, discovery: Discovery, misses: MissReasons, local: LocalNode | None) -> None:
+    def __init__(self, discovery: Discovery, cache: LocalCache, agent: LocalAgent | None) -> None:
         self._discovery = discovery
-        self._misses = misses
-        self._local = local
+        self._cache = cache
+        self._agent = agent
 
     def explain(self, query: queries.ExplainQuery, prefill: PrefillCost | None) -> ExplainResponse:
         """The response for one get. `prefill`: the local engines' cost model, used if the query has no throughput."""
@@ -48,7 +44,7 @@ class Explainer:
         deadline = time.monotonic() + query.deadline_s
         wanted = FetchRequest(query.space_id, query.chunk_bytes, query.chunk_tokens, deadline, rate)
 
-        estimate = self._estimate(keys, wanted)
+        estimate = self._cache.estimate_get(keys, wanted)
         fetches = _fetches(estimate, wanted.size_bytes)
         prediction = Prediction(estimate.chunks, estimate.reason, set(estimate.missing), fetches, query.deadline_s)
         return self.response(query, prediction, None if rate is None else PrefillCost(rate))
@@ -60,14 +56,14 @@ class Explainer:
         keys = _keys_of(query)
         found = prediction.chunks
         now = time.monotonic()
-        misses = self._misses.find(keys, found, prediction.reason, query.space_id, query.description)
+        misses = self._cache.misses.find(keys, found, prediction.reason, query.space_id, query.description)
         reasons = [miss.document(now) for miss in misses for _ in range(miss.chunks)]
 
         local = None
         label = ""
-        if self._local is not None:
+        if self._agent is not None:
             local = found - sum(index < found for index in prediction.missing)
-            label = self._local.labels.of_prompt(keys)
+            label = self._agent.label_of(keys)
 
         return {
             "node": self._discovery.identity.name,
@@ -81,10 +77,6 @@ class Explainer:
             "label": label,
         }
 
-    def is_reachable(self, key: bytes) -> bool:
-        """Whether a live node holds the chunk."""
-        return any(self._discovery.reach(run.node) for run in self._discovery.map.runs([key]))
-
     def _by_chunk(
         self,
         keys: Sequence[bytes],
@@ -94,11 +86,10 @@ class Explainer:
         reasons: Sequence[MissedChunks],
     ) -> list[ExplainedChunk]:
         cost = prefill or PrefillCost(parameters.DEFAULT.prefill_tokens_per_s)
-        runs = self._discovery.map.runs if self._local is None else self._local.directory.holders
 
         chunks: list[ExplainedChunk] = []
         for index, key in enumerate(keys):
-            holders = [run.node for run in runs([key], exclude=(OWN_DISK,))]
+            holders = [run.node for run in self._cache.holders([key], (OWN_DISK,))]
             fetching_s, is_measured = prediction.fetches.get(index, (None, True))
             miss = reasons[index - prediction.chunks] if index >= prediction.chunks else None
             if miss:
@@ -123,27 +114,6 @@ class Explainer:
                 }
             )
         return chunks
-
-    def _estimate(self, keys: Sequence[bytes], wanted: FetchRequest) -> Estimate:
-        """The expected result of a get, limited by the free space of this node."""
-        if self._local is None:  # not an agent: estimate what a node with an empty cache could fetch
-            lacks = (index for index, key in enumerate(keys) if not self.is_reachable(key))
-            found = next(lacks, len(keys))
-            reason = Reason.ABSENT if found < len(keys) else None
-            return Estimate(found, reason, range(len(keys)))
-
-        estimate = self._local.fetcher.estimate(keys, wanted)
-        coming = [index for index in estimate.missing if index < estimate.chunks]
-
-        # A get leases the chunks that are here. Those that are pinned or leased already need no further room.
-        held = self._local.held
-        here = (held.get(keys[index]) for index in set(range(estimate.chunks)).difference(coming))
-        newly_leased = sum(chunk is None or not (chunk.pinned or chunk.leases) for chunk in here)
-
-        room = max(0, held.room_bytes() // page_aligned(wanted.size_bytes) - newly_leased)
-        if len(coming) > room:
-            estimate = estimate._replace(chunks=coming[room], reason=Reason.NO_ROOM)
-        return estimate
 
 
 def _keys_of(query: queries.ExplainQuery) -> Sequence[bytes]:

@@ -1,6 +1,6 @@
 """The *problems* query: collects every node's statistics and load, and passes them to `kvmesh.problems`.
 
-Nothing is polled until somebody asks. Nodes of every release answer both queries. Runs on the event loop.
+Nothing is polled until somebody asks. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ import msgspec
 
 from kvmesh.problems.find import find_problems
 from kvmesh.problems.state import ClusterState, NodeStats
-from kvmesh.protocol.queries import Call, LoadQuery, StatsQuery, ask_peer
+from kvmesh.protocol.queries import Call, LoadQuery, ProblemsQuery, StatsQuery, ask_peer
+from kvmesh.protocol.queries.table import Access, QueryTable
 from kvmesh.protocol.responses.nodes import MemberRow
 from kvmesh.protocol.responses.problems import Problem, ProblemsResponse
 from kvmesh.protocol.responses.stats import StatsResponse
-from kvmesh.queries.agent_reports import AgentReports
 from kvmesh.queries.cluster_views import ClusterViews
+from kvmesh.queries.local_agent import LocalAgent
 from kvmesh.routing.node_load import NodeLoad
 
 T = TypeVar("T")
@@ -36,17 +37,22 @@ class HealthPoll:
     """Finds the cluster's problems, and caches them."""
 
     def __init__(
-        self, views: ClusterViews, own_stats: Callable[[], StatsResponse], reports: AgentReports | None, call: Call
+        self, views: ClusterViews, own_stats: Callable[[], StatsResponse], agent: LocalAgent | None, call: Call
     ) -> None:
-        """`own_stats` returns this process's statistics. `reports` is None unless it is an agent."""
+        """`own_stats` returns this process's statistics. `agent` is None unless it is one."""
         self._views = views
         self._own_stats = own_stats
-        self._reports = reports
+        self._agent = agent
         self._call = call
         self._asking = asyncio.Lock()
         self._problems: list[Problem] = []
         self._found_at = -math.inf
         self._peers = 0
+
+    def add_queries(self, table: QueryTable) -> None:
+        """Have `table` answer with the cluster's problems, and with this node's part in finding them."""
+        table.add(ProblemsQuery, Access.READER, self._document)
+        table.add(StatsQuery, Access.READER, lambda _: self._own_stats())
 
     async def problems(self, fresh_s_per_peer: float = FRESH_S_PER_PEER) -> list[Problem]:
         """The cluster's problems, the most severe first."""
@@ -59,8 +65,7 @@ class HealthPoll:
                 self._peers = len(state.members) - 1
             return self._problems
 
-    async def document(self) -> ProblemsResponse:
-        """The response to a `ProblemsQuery`."""
+    async def _document(self, _: ProblemsQuery) -> ProblemsResponse:
         return {"problems": await self.problems()}
 
     async def _collect(self) -> ClusterState:
@@ -76,8 +81,8 @@ class HealthPoll:
         silent |= {agent["name"] for agent in agents} - loads.keys()
 
         stats[own["name"]] = msgspec.convert(self._own_stats(), NodeStats)
-        if self._reports is not None:
-            loads[own["name"]] = self._reports.load()
+        if self._agent is not None:
+            loads[own["name"]] = self._agent.load()
 
         for member in view["nodes"]:
             if member["name"] in loads:

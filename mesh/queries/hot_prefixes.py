@@ -10,12 +10,11 @@ import heapq
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Final
-
-import msgspec
+from typing import Final
 
 from kvmesh.active_rows import IDLE_S
-from kvmesh.transport.limits import KEY_BYTES, MIB
+from kvmesh.protocol.responses.usage import PREFIX_MARKS, Prefix, PrefixKeys
+from kvmesh.transport.limits import MIB
 
 PREFIXES_REMEMBERED_MAX: Final = 1024
 KEYS_BYTES_MAX: Final = 8 * MIB
@@ -23,37 +22,6 @@ KEYS_BYTES_MAX: Final = 8 * MIB
 12 KiB."""
 PREFIXES_TOLD_MAX: Final = 50
 """The most prefixes that one node reports for `kvmesh top`."""
-PREFIX_MARKS: Final = 4
-
-Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
-
-
-class Prefix(msgspec.Struct):
-    """A shared prompt prefix, up to the last chunk that gets found in the cache, with its hit statistics."""
-
-    marks: Annotated[list[Key], msgspec.Meta(min_length=PREFIX_MARKS, max_length=PREFIX_MARKS)]
-    """The key of the last chunk in each quarter of the prefix."""
-    model: str
-    namespace_id: str
-    """Without the salt, as in the cluster index."""
-    chunks: int
-    gets: int = 0
-    saved_prefill_s: float = 0.0
-    label: str = ""
-    """The display name of the prefix."""
-    served_as: str = ""
-    """The model's name in requests."""
-
-    @property
-    def key(self) -> bytes:
-        """The key of its last chunk."""
-        return self.marks[-1]
-
-
-class PrefixKeys(msgspec.Struct):
-    """The response to a `PrefixKeysQuery`: the keys, concatenated. Empty if the node has forgotten the prefix."""
-
-    keys: bytes
 
 
 @dataclass(slots=True)

@@ -16,7 +16,7 @@ from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
 from kvmesh.protocol.queries.views import INSPECTED_MAX
 from kvmesh.protocol.responses.explain import InspectedChunk, LabelTotals
-from kvmesh.queries.local_node import LocalNode
+from kvmesh.tiers.catalog import NamespaceCatalog
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.turns import in_turns
 
@@ -24,17 +24,18 @@ COUNTED_AT_ONCE: Final = 2048
 ROWS_AT_ONCE: Final = 512
 
 
-def chunk_rows(local: LocalNode, keys: Sequence[bytes], prefill_tokens_per_s: float | None) -> list[InspectedChunk]:
+def chunk_rows(
+    held: HeldChunks, catalog: NamespaceCatalog, keys: Sequence[bytes], prefill_tokens_per_s: float | None
+) -> list[InspectedChunk]:
     """One row for each key.
 
     `prefill_tokens_per_s`: the engines' prefill throughput, used to estimate the time saved by each chunk's hits.
     """
-    held = local.held
-    fields_of = functools.cache(lambda space_id: descriptions.description_fields(local.catalog.description(space_id)))
+    fields_of = functools.cache(lambda space_id: descriptions.description_fields(catalog.description(space_id)))
     now = time.time()
 
     rows = []
-    for key, display_name in zip(keys, local.labels.of(keys), strict=True):
+    for key, display_name in zip(keys, held.provenance.shown.of(keys), strict=True):
         chunk = held.get(key)
         row: InspectedChunk = {"key": key.hex(), "label": display_name, "tier": None}
         if chunk is not None:
@@ -59,17 +60,17 @@ def chunk_rows(local: LocalNode, keys: Sequence[bytes], prefill_tokens_per_s: fl
 
 
 async def label_rows(
-    local: LocalNode, label: str, prefill_tokens_per_s: float | None
+    held: HeldChunks, catalog: NamespaceCatalog, label: str, prefill_tokens_per_s: float | None
 ) -> tuple[list[InspectedChunk], LabelTotals]:
     """The rows of at most `INSPECTED_MAX` chunks with `label`, tails last, and the totals of all of them."""
-    keys = await local.held.labelled(label)
-    totals, held_keys = await _count(local.held, keys)
+    keys = await held.labelled(label)
+    totals, held_keys = await _count(held, keys)
     if len(keys) > INSPECTED_MAX:  # prefer the chunks that this node has
         keys = list(islice(dict.fromkeys(held_keys + keys[:INSPECTED_MAX]), INSPECTED_MAX))
 
     rows = []
     async for some in in_turns(keys, ROWS_AT_ONCE):
-        rows += chunk_rows(local, some, prefill_tokens_per_s)
+        rows += chunk_rows(held, catalog, some, prefill_tokens_per_s)
     rows.sort(key=lambda row: row.get("tail", False))
     return rows, totals
 

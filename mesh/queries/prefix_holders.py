@@ -19,8 +19,8 @@ from kvmesh.protocol.responses.cache_map import MappedPrefix
 from kvmesh.protocol.responses.explain import InspectResponse
 from kvmesh.protocol.responses.locate import LocateResponse
 from kvmesh.protocol.responses.top import PrefixRow
-from kvmesh.queries.agent_reports import AgentReports
-from kvmesh.queries.hot_prefixes import PrefixKeys
+from kvmesh.protocol.responses.usage import PrefixKeys
+from kvmesh.queries.local_agent import LocalAgent
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, KEY_BYTES
 from kvmesh.turns import in_turns
 
@@ -32,11 +32,11 @@ Locate = Callable[[LocateQuery], Awaitable[Mapping[str, object]]]
 
 
 class PrefixHolders:
-    """Looks up prefixes in the cluster. `reports` is None unless this process is an agent."""
+    """Looks up prefixes in the cluster. `agent` is None unless this process is one."""
 
-    def __init__(self, discovery: Discovery, reports: AgentReports | None, call: Call, locate: Locate) -> None:
+    def __init__(self, discovery: Discovery, agent: LocalAgent | None, call: Call, locate: Locate) -> None:
         self._discovery = discovery
-        self._reports = reports
+        self._agent = agent
         self._call = call
         self._locate = locate
         self._keys: dict[str, bytes] = {}
@@ -60,8 +60,8 @@ class PrefixHolders:
     async def inspect(self, node: str, keys: bytes) -> InspectResponse | None:
         """What the agent `node` knows of the first `INSPECTED_MAX` of these chunks; None if it does not respond."""
         keys = keys[: INSPECTED_MAX * KEY_BYTES]
-        if self._reports is not None and node == self._discovery.identity.name:
-            return self._reports.inspect(unpack_keys(keys))
+        if self._agent is not None and node == self._discovery.identity.name:
+            return self._agent.inspect(unpack_keys(keys))
 
         reached = self._discovery.reach(node)
         if reached is None:
@@ -75,8 +75,8 @@ class PrefixHolders:
 
         key = bytes.fromhex(prefix["key"])
         answer = None
-        if self._reports is not None and prefix["node"] == self._discovery.identity.name:
-            answer = self._reports.local.usage.prefixes.keys_of(key)
+        if self._agent is not None and prefix["node"] == self._discovery.identity.name:
+            answer = self._agent.prefix_keys(key)
         elif reached := self._discovery.reach(prefix["node"]):
             answer = await ask_peer(self._call, reached[0], PrefixKeysQuery(key), PrefixKeys, KEYS_TIMEOUT_S)
 

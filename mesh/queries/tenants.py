@@ -7,53 +7,31 @@ table here is bounded, and what does not fit counts as `OTHERS`. Runs on the age
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
-from typing import Annotated, Final
+from collections.abc import Callable, Mapping
+from typing import Final
 
 import msgspec
 
 from kvmesh.active_rows import IDLE_S, ActiveRows
 from kvmesh.discovery.ranking import Ranking
 from kvmesh.keys.quotas import Quotas
+from kvmesh.protocol.responses.usage import (
+    NO_TENANT,
+    OTHERS,
+    ROWS_MAX,
+    UNKNOWN_TENANT,
+    TenantUsage,
+    largest,
+)
 from kvmesh.provenance.facts import Origin
 from kvmesh.store.store import Store
 
-NO_TENANT: Final = "none"
 CHANGED_MAX: Final = 256
 """How many namespaces may wait to be counted again."""
-UNKNOWN_TENANT: Final = "unknown"
-OTHERS: Final = "other"
-ROWS_MAX: Final = 50
 LABELLED_MAX: Final = 32
 """How many tenants without a quota get their own metric label at a time. Tenants with a quota always get one."""
 COUNTED_MAX: Final = 4096
 """Beyond this many tenants, the counters of the tenants that hold least are added to `OTHERS`."""
-
-
-class TenantUsage(msgspec.Struct):
-    """One tenant's usage. The counters start when the agent does."""
-
-    tag: Annotated[str, msgspec.Meta(max_length=16)]
-    name: str = ""
-    quota: float | None = None
-    """The tenant's share of each tier."""
-    held_bytes: int = 0
-    """The total size of the tenant's chunks in memory."""
-    disk_bytes: int = 0
-    evicted_chunks: int = 0
-    """How many of the tenant's chunks have been evicted from memory."""
-    prompt_tokens: dict[str, int] = {}
-    """The prompt tokens of the tenant's requests, by source."""
-
-    def add(self, other: TenantUsage, times: int = 1) -> None:
-        """Add the counters of `other` to this row; with `times=-1`, subtract them."""
-        self.held_bytes += times * other.held_bytes
-        self.disk_bytes += times * other.disk_bytes
-        self.evicted_chunks += times * other.evicted_chunks
-        tokens = dict(self.prompt_tokens)
-        for source, count in other.prompt_tokens.items():
-            tokens[source] = tokens.get(source, 0) + times * count
-        self.prompt_tokens = {source: count for source, count in tokens.items() if count}
 
 
 class Tenants:
@@ -212,37 +190,3 @@ class Tenants:
         if others != TenantUsage(OTHERS):
             rows.append(others)
         return rows
-
-
-def largest(rows: Iterable[TenantUsage]) -> list[TenantUsage]:
-    """The `ROWS_MAX` largest tenants, each once, and then the rest in one row. `rows` may come from several nodes."""
-    merged: dict[str, TenantUsage] = {}
-    for row in rows:
-        known = merged.setdefault(row.tag, TenantUsage(row.tag))
-        known.add(row)
-        known.name = known.name or row.name
-        if known.quota is None:
-            known.quota = row.quota
-
-    ranked = sorted(merged.values(), key=_size, reverse=True)
-    tags = [row.tag for row in ranked if row.tag != OTHERS]
-    return _folded(ranked, set(tags[:ROWS_MAX]))
-
-
-def _folded(rows: Iterable[TenantUsage], kept: set[str]) -> list[TenantUsage]:
-    """The rows of the tenants in `kept`, and one row for all others."""
-    folded = []
-    others = TenantUsage(OTHERS)
-    for row in rows:
-        if row.tag in kept and row.tag != OTHERS:
-            folded.append(row)
-        else:
-            others.add(row)
-
-    if others != TenantUsage(OTHERS):
-        folded.append(others)
-    return folded
-
-
-def _size(row: TenantUsage) -> tuple[int, int]:
-    return row.held_bytes + row.disk_bytes, sum(row.prompt_tokens.values())

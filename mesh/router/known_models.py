@@ -7,8 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from kvmesh.router.engine import Engine
-from kvmesh.routing.engine_loads import SERVED_KEPT_S
-from kvmesh.routing.node_load import NodeLoad
+from kvmesh.routing.node_load import SERVED_KEPT_S, NodeLoad
 from kvmesh.transport.bounded import BoundedDict
 
 FORMER_NAMES_MAX: Final = 1024

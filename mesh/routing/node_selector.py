@@ -14,8 +14,8 @@ from random import Random
 from typing import Final
 
 from kvmesh.discovery import Run
-from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.price import fetch_s, saved_s
+from kvmesh.protocol.responses.agent_stats import OWN_DISK
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.score import Candidate, Cost, LoadPlan, Situation, cost_of

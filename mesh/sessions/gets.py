@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from kvmesh.fetch.events import FetchRequest
+from kvmesh.fetch.estimates import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.fetch.flights import Flight
 from kvmesh.keys.namespace import Namespace, part_key

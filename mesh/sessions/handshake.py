@@ -41,7 +41,7 @@ def _refuse_protocol(context: AgentContext, hello: protocol.Hello) -> ProtocolEr
     remedy = "install the agent's release of kvmesh where the client runs"
     if hello.engine_url:
         notice = Notice(f"kvmesh shares nothing, because its agent {versions}", remedy, REFUSAL)
-        context.local.engines.tell_refused(ProcessId(hello.pid, hello.process), now, hello.engine_url, notice)
+        context.engines.tell_refused(ProcessId(hello.pid, hello.process), now, hello.engine_url, notice)
 
     error = ProtocolError(f"the agent {context.node!r} {versions}: {remedy}")
     if context.refusal_warnings.is_due("version", now):  # a refused engine retries for ever

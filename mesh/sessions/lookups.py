@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvmesh.fetch.events import FetchRequest
+from kvmesh.fetch.estimates import FetchRequest
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol import messages as protocol
 from kvmesh.routing.engine_loads import ProcessId, valid_rate
@@ -39,7 +39,7 @@ def fetch_request(
     # not be recorded as the engine's overall rate.
     is_positional = isinstance(request, protocol.LookupRequest) and request.shards > 0
     rate = valid_rate(request.prefill_tokens_per_s)
-    context.local.engines.tell(engine, now, rate=None if is_positional else rate)
+    context.engines.tell(engine, now, rate=None if is_positional else rate)
 
     # Clamp the deadline, since a client may send any number.
     within_s = min(request.deadline_s, DEADLINE_MAX_S) if request.deadline_s > 0 else 0.0
@@ -52,7 +52,7 @@ def fetch_request(
 def prefetch(context: AgentContext, engine: ProcessId, space: Namespace, request: protocol.PrefetchRequest) -> int:
     """Start to fetch a chain. Returns how many chunks are in transit."""
     wanted = fetch_request(context, engine, request, space, time.monotonic())
-    return context.local.fetcher.prefetch(chain_of(request.keys), wanted, request.parent)
+    return context.fetcher.prefetch(chain_of(request.keys), wanted, request.parent)
 
 
 def lookup(
@@ -66,19 +66,19 @@ def lookup(
         wanted = replace(wanted, shards=request.shards or space.shard[1])
 
     other_node = "" if request.node == context.node else request.node
-    estimate = context.local.fetcher.estimate(keys, wanted, other_node)
+    estimate = context.fetcher.estimate(keys, wanted, other_node)
     if request.decides:
-        context.local.held.retention.used(keys)
-        context.local.held.served(keys[estimate.chunks :], ())  # the hits are counted by the get that follows
-        misses = context.local.misses.find(keys, estimate.chunks, estimate.reason, wanted.space_id)
+        context.held.retention.used(keys)
+        context.held.served(keys[estimate.chunks :], ())  # the hits are counted by the get that follows
+        misses = context.misses.find(keys, estimate.chunks, estimate.reason, wanted.space_id)
         record = get_record("lookup", engine.pid, space, now, chunks=len(keys), found=estimate.chunks, misses=misses)
-        context.local.usage.count_lookup(record)
+        context.usage.count_lookup(record)
 
     local = in_memory = estimate.missing[0] if estimate.missing else len(keys)
     if not other_node:
-        local = context.local.held.prefix_length(keys, local)  # also counts chunks on the local disks
+        local = context.held.prefix_length(keys, local)  # also counts chunks on the local disks
 
     fetch_s: list[float] = []
     if request.each:
-        fetch_s = context.local.fetcher.fetch_times(keys, estimate.missing, wanted, other_node)
+        fetch_s = context.fetcher.fetch_times(keys, estimate.missing, wanted, other_node)
     return protocol.LookupReply(request.id, local, estimate.chunks, fetch_s, in_memory)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvmesh.fetch.events import FetchRequest
+from kvmesh.fetch.estimates import FetchRequest
 from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.protocol import messages as protocol
 from kvmesh.queries.misses import Miss
@@ -62,7 +62,7 @@ class OpenGets:
 
         now = time.monotonic()
         wanted = fetch_request(context, engine, request, space, now, part)
-        context.local.held.retention.used(keys)
+        context.held.retention.used(keys)
         lease = context.leases.open(self._session, request.id, request.lease_s, now)
         lease.is_transient = request.is_transient
 
@@ -82,8 +82,8 @@ class OpenGets:
             pending = PendingGet(
                 id=request.id,
                 store=context.store,
-                fetcher=context.local.fetcher,
-                miss_reasons=context.local.misses,
+                fetcher=context.fetcher,
+                miss_reasons=context.misses,
                 send=self._send,
                 on_end=functools.partial(self._end_get, engine, space, request.is_reported),
                 lease=lease,
@@ -169,11 +169,11 @@ class OpenGets:
     ) -> None:
         """Record the statistics of a finished get. The reply has already been sent."""
         if is_reported:
-            self._context.local.held.served((), keys[:found])  # the engine's `RequestReport` counts the requested keys
-            self._context.local.usage.count_chunks(found, fetched)
+            self._context.held.served((), keys[:found])  # the engine's `RequestReport` counts the requested keys
+            self._context.usage.count_chunks(found, fetched)
             return
 
-        self._context.local.held.served(keys, keys[:found])
+        self._context.held.served(keys, keys[:found])
         record = get_record(
             "get",
             engine.pid,
@@ -185,8 +185,8 @@ class OpenGets:
             fetched=fetched,
             bytes_moved=fetched * wanted.size_bytes,
         )
-        rate = wanted.prefill_tokens_per_s or self._context.local.engines.rate(began_s)
-        self._context.local.usage.count_get(record, keys, wanted, space.shard[1], rate)
+        rate = wanted.prefill_tokens_per_s or self._context.engines.rate(began_s)
+        self._context.usage.count_get(record, keys, wanted, space.shard[1], rate)
 
     def _end_if_unused(self, lease: ClientLease) -> None:
         """End a lease once it covers no chunks and its get has finished."""

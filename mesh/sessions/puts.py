@@ -22,7 +22,7 @@ class SessionPuts:
 
     def __init__(self, context: AgentContext) -> None:
         self._store = context.store
-        self._held = context.local.held
+        self._held = context.held
 
     def open(self) -> None:
         """Register with the store, at the start of the session."""

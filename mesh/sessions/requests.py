@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from kvmesh.fetch.events import FetchRequest
+from kvmesh.fetch.estimates import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import Namespace, part_key
 from kvmesh.keys.request_chain import repeated_chunks
@@ -36,7 +36,7 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
         raise CallerError(f"{cached} cached tokens exceed the prompt length of {report.prompt_tokens}")
 
     chains = reported_chains(report)
-    rate = context.local.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
+    rate = context.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
     keys = chains[0].keys if chains and space is not None else ()
     wanted = FetchRequest(b"", 1, 1, now)
     if space is not None:
@@ -47,16 +47,14 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
     repeated = repeated_chunks(report.prompt_tokens, wanted.chunk_tokens)
     hit_chunks = reused_tokens // wanted.chunk_tokens
     for chain in chains:
-        context.local.held.requested(
-            chain, hit_chunks=hit_chunks, repeated_chunks=repeated, is_handover=report.is_handover
-        )
-        context.local.held.label(chain.keys, report.label)
+        context.held.requested(chain, hit_chunks=hit_chunks, repeated_chunks=repeated, is_handover=report.is_handover)
+        context.held.label(chain.keys, report.label)
     if report.is_continued:
         return 0
 
     found = min(cached // wanted.chunk_tokens, len(keys))
     tokens = _tokens_by_source(context.store, report, keys, wanted)
-    misses = _misses(context.local.fetcher, context.local.misses, keys, found, wanted, report.reason)
+    misses = _misses(context.fetcher, context.misses, keys, found, wanted, report.reason)
     if report.is_handover:
         _blame_handover(misses)
 
@@ -79,27 +77,27 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
         request_id=report.request_id,
         wait_s=report.wait_s,
     )
-    record.label = context.local.held.provenance.shown.of_prompt(keys)
+    record.label = context.held.provenance.shown.of_prompt(keys)
 
-    served_as = "" if space is None else context.local.held.provenance.name_of(space.model, space.revision)
+    served_as = "" if space is None else context.held.provenance.name_of(space.model, space.revision)
     record.served_as = served_as
-    context.local.usage.count_request(record, keys, wanted, rate or context.local.engines.rate(now), served_as)
+    context.usage.count_request(record, keys, wanted, rate or context.engines.rate(now), served_as)
     if kind == "request":
-        context.local.tenants.count_request(wanted.space_id, tokens)
-        context.local.engines.pressure.add(len(keys) - found, _evicted_chunks(misses), now)
+        context.tenants.count_request(wanted.space_id, tokens)
+        context.engines.pressure.add(len(keys) - found, _evicted_chunks(misses), now)
     return found
 
 
 def record_load(context: AgentContext, engine: ProcessId, report: LoadReport) -> None:
     """Record the load of the process `engine`, and the models that it serves."""
-    earlier = context.local.engines.report_of(engine).purges
-    context.local.engines.tell(
+    earlier = context.engines.report_of(engine).purges
+    context.engines.tell(
         engine,
         time.monotonic(),
         queue_tokens=report.queue_tokens,
         open_requests=report.open_requests,
         rate=report.prefill_tokens_per_s,
-        serves={name: served_space(context.local.held, name, space) for name, space in report.serves.items()},
+        serves={name: served_space(context.held, name, space) for name, space in report.serves.items()},
         url=report.url,
         serves_all=report.serves_all,
         role=report.role,
@@ -108,9 +106,9 @@ def record_load(context: AgentContext, engine: ProcessId, report: LoadReport) ->
     )
 
     # An engine that was silent may have saved matches before it followed, and only its earlier report shows that.
-    for progress in (earlier, context.local.engines.report_of(engine).purges):
+    for progress in (earlier, context.engines.report_of(engine).purges):
         if progress is not None and progress.epoch == context.epoch:
-            context.local.purger.note_engine(progress.fenced)
+            context.purger.note_engine(progress.fenced)
 
 
 def remember_prompt(context: AgentContext, engine: ProcessId, report: PromptReport) -> None:
@@ -119,7 +117,7 @@ def remember_prompt(context: AgentContext, engine: ProcessId, report: PromptRepo
         check_keys(keys)
 
     now = time.monotonic()
-    context.local.prompts.add(report, *context.local.engines.endpoint_of(engine, now), now)
+    context.prompts.add(report, *context.engines.endpoint_of(engine, now), now)
 
 
 def _blame_handover(misses: Sequence[Miss]) -> None:

@@ -29,7 +29,7 @@ class SessionSpaces:
                 f"{self._context.node!r} has only {self._context.arena.size_bytes}: start the agent with more --memory"
             )
 
-        catalog = self._context.local.catalog
+        catalog = self._context.catalog
         if space.id_bytes not in self._open:
             catalog.opened(space.id_bytes)
         oldest = self._open.add(space)
@@ -37,7 +37,7 @@ class SessionSpaces:
             catalog.closed(oldest.id_bytes)
 
         base = catalog.add(space)
-        notes = [] if base is None else self._context.local.misses.notes(base)
+        notes = [] if base is None else self._context.misses.notes(base)
         if space.shard[0] == 0:  # the other shards differ in the same way
             for note in notes:
                 log.warning("%s; start the engines with the same weights and settings if they should", note)
@@ -49,10 +49,10 @@ class SessionSpaces:
         if space is None:
             raise NamespaceError(f"unknown namespace {space_id.hex()}: open it on this connection first")
 
-        self._context.local.catalog.used(space)
+        self._context.catalog.used(space)
         return space
 
     def close(self) -> None:
         """Close all namespaces, at the end of the session."""
         for space_id in self._open:
-            self._context.local.catalog.closed(space_id)
+            self._context.catalog.closed(space_id)

@@ -2,21 +2,9 @@
 
 from __future__ import annotations
 
-import enum
 from dataclasses import dataclass
 
 import msgspec
-
-
-class ReserveRefusal(enum.IntEnum):
-    """Why a reservation was refused. Negative, so that one message field can hold either an offset or a refusal."""
-
-    EXISTS = -1
-    """The chunk is held already."""
-    BUSY = -2
-    """Another client is writing this chunk."""
-    FULL = -3
-    """There is no room: the rest of the arena is leased, pinned or reserved."""
 
 
 class Chunk(msgspec.Struct, eq=False, gc=False):

@@ -30,8 +30,9 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
+from kvmesh.protocol.messages import ReserveRefusal
 from kvmesh.store.arena_eraser import ArenaEraser
-from kvmesh.store.chunk import Chunk, OwnerState, Reservation, ReserveRefusal, StoreStats
+from kvmesh.store.chunk import Chunk, OwnerState, Reservation, StoreStats
 from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import ExtentAllocator, page_aligned
 from kvmesh.store.keeps import KeptChunks

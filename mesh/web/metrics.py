@@ -20,7 +20,7 @@ from kvmesh.discovery import MemberState
 from kvmesh.protocol.responses.agent_stats import Durations, EvictedTokens, TenantRow
 from kvmesh.protocol.responses.problems import CAUSES, Problem
 from kvmesh.protocol.responses.stats import RouterStats, StatsResponse, TransportStats
-from kvmesh.queries.tenants import NO_TENANT, OTHERS, UNKNOWN_TENANT
+from kvmesh.protocol.responses.usage import NO_TENANT, OTHERS, UNKNOWN_TENANT
 from kvmesh.transport.limits import GIB
 from kvmesh.version import __version__
 

@@ -133,13 +133,13 @@ class AgingFleet(LocalAgents):
         return self.run(post())
 
     def problems(self):
-        return self.run(next(iter(self.nodes.values())).queries.health.problems(0))
+        return self.run(next(iter(self.nodes.values())).health.problems(0))
 
     def metrics(self, name, problems=()):
         """The samples of a node's ``/metrics``."""
         node = self.nodes[name]
         states = Counter(member.state for member in node.discovery.members())
-        text, _ = exposition_text(self.do(node.queries.stats), states, "", problems)
+        text, _ = exposition_text(self.do(node.stats), states, "", problems)
         return [sample for family in text_string_to_metric_families(text.decode()) for sample in family.samples]
 
     def _ip(self, name):

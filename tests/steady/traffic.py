@@ -16,8 +16,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kvmesh.keys.label_sets import label_set
 from kvmesh.keys.namespace import salted
-from kvmesh.store.label_table import label_set
 from tests.steady.hosts import Host, PromptKeys, have_equal_indexes, start_cache_node
 from tests.support.agents import LocalAgents
 from tests.support.long_engine import CHUNK, text

@@ -22,22 +22,24 @@ from kvmesh.discovery import Identity, Journal
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import LONG_POLL_S
 from kvmesh.discovery.messages import Leave, LeaveAck, MeshPing, MeshPong, decode_request
-from kvmesh.fetch.events import FetchRequest
+from kvmesh.fetch.estimates import FetchRequest
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
 from kvmesh.node.controller import open_controller
 from kvmesh.node.process import MeshProcess
 from kvmesh.protocol import queries
 from kvmesh.protocol.reasons import Reason
+from kvmesh.protocol.responses.usage import NodeUsage
 from kvmesh.queries.hot_prefixes import PREFIXES_TOLD_MAX
 from kvmesh.queries.misses import Miss
-from kvmesh.queries.usage import GetRecord, NodeUsage, Usage
+from kvmesh.queries.usage import GetRecord, Usage
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.settings import ControllerSettings
 from kvmesh.transport import ChunkSource, Transport, open_zmq
 from kvmesh.transport.codec import encode
 from kvmesh.transport.interface import CallHandler
 from kvmesh.transport.memory import MemoryNetwork
+from tests.support.queries import decode_any
 from tests.support.waiting import wait_until_async
 
 MODELS: Final = ("meta-llama/Llama-3.3-70B-Instruct", "Qwen/Qwen3-32B", "mistralai/Ministral-8B-Instruct-2410")
@@ -68,7 +70,7 @@ class StubAgent:
         if request.startswith(queries.CALL_PREFIX):
             if self.is_broken:
                 return b"no answer"
-            query = queries.decode(request[1:])
+            query = decode_any(request[1:])
             if isinstance(query, queries.LoadQuery):
                 return LOAD
             if isinstance(query, queries.StatsQuery):

@@ -17,7 +17,6 @@ import asyncio
 import contextlib
 import json
 import socket
-import typing
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -32,14 +31,16 @@ from kvmesh.keys.descriptions import describe, namespace_to_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.kv_events.gpu_cache import AllBlocksCleared, BlockRemoved, BlockStored, EngineCache
 from kvmesh.limits import AGENT_PROTOCOL_VERSION
-from kvmesh.node.process import CALL_PREFIX, READ_ONLY_QUERIES
+from kvmesh.node.process import CALL_PREFIX
 from kvmesh.protocol import messages, queries
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.frames import framed
+from kvmesh.protocol.queries.table import Access
 from kvmesh.transport.codec import encode
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.interface import CallHandler
 from tests.support.agents import LocalAgents
+from tests.support.queries import ALL_QUERIES, decode_any
 from tests.transport.ends import LONG_S
 
 from .choices import Case, Choices
@@ -73,8 +74,7 @@ LASTING_QUERIES = (
     queries.CensusQuery,
 )
 """They would leave the agents without chunks for the rest of the run."""
-MEMBER_QUERIES = [kind for kind in typing.get_args(queries.ClusterQuery) if kind not in LASTING_QUERIES]
-READER_QUERIES = (*READ_ONLY_QUERIES, queries.RouteQuery, queries.LastGetsQuery, queries.RequestsQuery)
+MEMBER_QUERIES = [kind for kind in ALL_QUERIES.values() if kind not in LASTING_QUERIES]
 LONG_POLL_S = 0.02
 """When a call that still waits is cancelled."""
 
@@ -119,13 +119,14 @@ class Nodes:
         self._agents.run(self._session.close())
 
     def read_only_query(self, choices: Choices) -> str:
-        kind = choices.of(READER_QUERIES if choices.below(8) else MEMBER_QUERIES)
+        allowed = [kind for kind, levels in self._node.queries.levels().items() if Access.READER in levels]
+        kind = choices.of(allowed if choices.below(8) else MEMBER_QUERIES)
         query = msgspec.msgpack.encode(typed(choices, kind, KNOWN | {"tokens": [40, bytes(160)]}))
         query = choices.maybe_damaged(query, 8)
 
         outcome = self._call(self._node.handle_reader, CALL_PREFIX + query)
         if outcome != "refused":
-            assert isinstance(queries.decode(query), READER_QUERIES), "it needs the key"
+            assert type(decode_any(query)) in allowed, "it needs the key"
         return outcome
 
     def member_call(self, choices: Choices) -> str:

@@ -80,7 +80,7 @@ def test_router_counts_and_logs_the_same_prefix_breaks_as_log_analysis(agents, c
         for body, _ in log(1):
             post(path, in_api(path, body))
         rows = json.loads(Cli(capsys, monkeypatch)("breaks", "--json", f"--agent={agents.directory}/a.sock").out)
-        metrics = exposition_text(agents.do(node.queries.stats), {}, "")[0].decode()
+        metrics = exposition_text(agents.do(node.stats), {}, "")[0].decode()
     expected = Counter((body["model"], cause) for body, cause in log(1) if cause)
     assert {(row["model"], row["cause"]): row["requests"] for row in rows["causes"]} == expected
     assert [record.fields.get("break") for record in caplog.records if hasattr(record, "fields")] == [
@@ -94,7 +94,7 @@ def test_router_counts_no_prefix_break_across_clients_or_when_sorting_tools(agen
     with router(agents, sort_tools=how == "sort_tools", analyses_breaks=how != "off") as (node, post):
         for turn, (body, _) in enumerate(log(1, ["shuffled tools"])):
             post(PATHS[0], body | {"cache_salt": str(turn * (how == "salt"))}, str(turn * (how == "key")))
-        assert agents.do(node.queries.stats)["router"]["breaks"] == (None if how == "off" else [])
+        assert agents.do(node.stats)["router"]["breaks"] == (None if how == "off" else [])
 
 
 def test_sorting_tools_preserves_the_rest_of_the_request_body():

@@ -16,9 +16,9 @@ import pytest
 from kvmesh.disk.disk import Disk
 from kvmesh.disk.holder import NO_AGENT, Claim
 from kvmesh.disk.record import HEAD, Record, pack, unpack_all
+from kvmesh.keys.label_sets import label_set, pack_labels
 from kvmesh.provenance.fact_log import FactLog
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.label_table import label_set, pack_labels
 from kvmesh.store.retention import RetentionTable
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.interface import Outcome, Want

@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from kvmesh.engines.hints import Hint, hint_in
-from kvmesh.store.label_table import UNREADABLE_LABEL
+from kvmesh.keys.label_sets import UNREADABLE_LABEL
 
 
 @pytest.mark.parametrize(

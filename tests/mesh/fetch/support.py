@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import kvmesh
-from kvmesh.fetch.events import FetchRequest
+from kvmesh.fetch.estimates import FetchRequest
 from kvmesh.fetch.flights import Flight
 from kvmesh.node.agent import Agent
 from kvmesh.protocol.reasons import Reason

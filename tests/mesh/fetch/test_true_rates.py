@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from kvmesh.disk import OWN_DISK
 from kvmesh.protocol.queries.fetches import PROBE_SHARE_MAX
+from kvmesh.protocol.responses.agent_stats import OWN_DISK
 from tests.mesh.fetch.shared_links import GBIT, Source, probing_reader
 from tests.support.virtual_time import run_in_virtual_time
 

@@ -111,7 +111,7 @@ def test_drain_is_refused_if_no_peer_takes_chunks(agents):
 def test_a_remote_client_drains_no_node_that_it_has_not_named(agents):
     _, b = nodes(agents, a=16, b=16)
     request = queries.CALL_PREFIX + queries.encode(queries.DrainQuery(1.0))
-    with pytest.raises(KVMeshError, match="on the node that is to leave"):
+    with pytest.raises(KVMeshError, match="only on its socket"):
         agents.run(b.agent.node.transport.call("a:1", request, timeout_s=5))
 
 
@@ -122,14 +122,14 @@ def test_drain_resends_chunks_taken_by_failed_peer(agents, monkeypatch, room, lo
     a, b, c = nodes(agents, a=16, b=64, c=room)
     for seed in (1, 2):
         put(a, chain(seed), pin=True)
-    local = b.agent.node.queries.reports.local
+    real_adopt = b.agent.adopter.adopt
 
     async def adopt_once(query):
         if b.agent.store.retention.pinned:
             raise ProtocolError("it has failed")
-        return await local.adopt(query)
+        return await real_adopt(query)
 
-    b.agent.node.queries.reports.local = local._replace(adopt=adopt_once)
+    b.agent.adopter.adopt = adopt_once
     document = a.mesh.drain()
     assert [(row["name"], row["pinned"]) for row in document["nodes"]] == [("c", 8 - lost)]
     assert (document["lost"]["pinned"], len(c.agent.store.retention.pinned)) == (lost, 8 - lost)

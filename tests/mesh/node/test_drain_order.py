@@ -52,14 +52,14 @@ def survivors(conversations, report, *peers):
 
 def hang(node, hangs):
     """Make a node leave the probes and offers unanswered that come while `hangs()`."""
-    local = node.agent.node.queries.reports.local
+    real_adopt = node.agent.adopter.adopt
 
     async def adopt(query):
         if hangs():
             await asyncio.sleep(1000)
-        return await local.adopt(query)
+        return await real_adopt(query)
 
-    node.agent.node.queries.reports.local = local._replace(adopt=adopt)
+    node.agent.adopter.adopt = adopt
 
 
 @pytest.mark.parametrize("trouble", ["a silent host", "a failed fetch", "fetches fail for a while", "a short plan"])

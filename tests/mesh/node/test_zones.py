@@ -82,7 +82,7 @@ def test_reader_in_another_zone_is_no_relay(agents):
     referrals = a1.agent.fetcher._referrals
 
     def relay_if_referred_to(name):
-        x.agent._local.relays.refer = lambda *_: Referral(4, name, 4, 1)
+        x.agent.relays.refer = lambda *_: Referral(4, name, 4, 1)
         _, relay = agents.run(referrals.ask(Holder([range(4)], address="x:1"), chain(1)))
         return relay and relay.name
 

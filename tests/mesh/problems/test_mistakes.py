@@ -220,7 +220,7 @@ def test_all_views_show_one_list_and_only_the_faulty_host_exits_1(site, cli, mon
         assert max(map(len, told.splitlines())) <= 80
 
     node = site.routers["r"].node
-    page = site.agents.run(Overview(node.queries.views, node.queries.health, node.discovery).document())
+    page = site.agents.run(Overview(node.views, node.health, node.discovery).document())
     assert json.loads(page)["problems"] == problems
 
 

@@ -14,7 +14,7 @@ from kvmesh.engines.purges import PurgeFollower
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.queries import PurgeLogQuery, purge_log
 from kvmesh.purge import coordinator, purger, replication
-from kvmesh.purge.matching import tombstone_of
+from kvmesh.purge.log import tombstone_of
 from kvmesh.transport.memory import MemoryTransport
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.tiers.purge_targets import SPACES, share

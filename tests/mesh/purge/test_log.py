@@ -6,13 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvmesh.keys.label_sets import label_set
 from kvmesh.protocol.queries import purge_log
 from kvmesh.protocol.queries.purge_log import Custody, Tombstone, new_id
 from kvmesh.purge import log as log_module
-from kvmesh.purge.log import PurgeLog
+from kvmesh.purge.log import PurgeLog, tombstone_of
 from kvmesh.purge.log_file import is_lasting
-from kvmesh.purge.matching import Matcher, tombstone_of
-from kvmesh.store.label_table import label_set
+from kvmesh.purge.matching import Matcher
 
 
 def entries_of(log):

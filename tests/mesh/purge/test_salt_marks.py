@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from kvmesh.keys.label_sets import mark_in
 from kvmesh.keys.prompts import prompt_chain
 from kvmesh.keys.salt_marks import UNSALTED, salt_mark
 from kvmesh.store.awaited import AWAITED_S
-from kvmesh.store.label_table import mark_in
 from tests.mesh.engines.sglang.fixtures import attach, model
 from tests.mesh.engines.sglang.scheduler import Request, Scheduler
 from tests.mesh.engines.sglang.support import PAGE, host_pool

@@ -35,7 +35,7 @@ def test_prediction_counts_only_what_all_shards_have_under_the_salt(agents, aske
 
     async def explain():
         if asked == "controller":  # it has no HTTP port in these tests
-            return await controller.queries.views.explain_load(ExplainLoadQuery.of(FIRST, TOKENS, "salt"))
+            return await controller.views.explain_load(ExplainLoadQuery.of(FIRST, TOKENS, "salt"))
 
         port = nodes[asked].facts()["http_address"].rpartition(":")[2]
         body = {"token_ids": TOKENS, "cache_salt": "salt"}

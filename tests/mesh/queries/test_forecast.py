@@ -151,7 +151,7 @@ def test_forecast_is_close_to_the_true_gain_of_twice_the_memory(agents, cli, nod
     line = savings["forecast"]["summary"]
 
     assert line in cli("top", *at(agents, "a")).out.splitlines()
-    page = agents.run(Overview(agent.node.queries.views, agent.node.queries.health, agent.node.discovery).document())
+    page = agents.run(Overview(agent.node.views, agent.node.health, agent.node.discovery).document())
     assert json.loads(page)["savings"]["forecast"]["summary"] == line
 
     stats = mesh.stats()

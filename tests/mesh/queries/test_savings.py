@@ -38,7 +38,7 @@ def test_top_and_the_web_ui_of_another_node_show_the_same_shares(agents, cli):
     assert line in cli(*top).out.splitlines()
     assert "org/served-name" in cli(*top, "--by", "saved").out
 
-    page = agents.run(Overview(b.node.queries.views, b.node.queries.health, b.node.discovery).document())
+    page = agents.run(Overview(b.node.views, b.node.health, b.node.discovery).document())
     assert json.loads(page)["savings"]["summary"] == line
 
 

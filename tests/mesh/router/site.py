@@ -147,7 +147,7 @@ class Router:
         agents.wait_for(lambda: len(self.node.discovery.agents()) == len(site.nodes) and self.node.is_prepared())
 
     def stats(self):
-        return self._agents.do(self.node.queries.stats)["router"]
+        return self._agents.do(self.node.stats)["router"]
 
     def send(self, path, body, **headers):
         """Send a request through this router, and wait until all routers have learned where its prompt is cached.

@@ -6,12 +6,12 @@ import aiohttp
 import pytest
 
 from kvmesh.engines.hints import Hint, hint_in
+from kvmesh.keys.label_sets import UNREADABLE_LABEL
 from kvmesh.prompts.body import CHAT, MESSAGES, RESPONSES
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.prompt_tags import SGLANG_0_HEADER, SGLANG_HEADER, VLLM_HEADER, split_tag
 from kvmesh.protocol.routed_hints import as_params, split_hint
 from kvmesh.router import decision
-from kvmesh.store.label_table import UNREADABLE_LABEL
 from tests.mesh.router.site import SPACE, CachingEngine, Site
 
 pytestmark = pytest.mark.slow  # agents and a router

@@ -358,7 +358,7 @@ def test_persistent_self_check_failure_is_shown_in_top_with_a_suggested_fix(
     assert caplog.text.count(remedy) == 1
     top = " ".join(cli("top", "--once").out.split())
     assert (f"100% {outcome}" in top, remedy in top) == (True, True)
-    metrics = exposition_text(site.agents.do(router.node.queries.stats), {}, "")[0].decode()
+    metrics = exposition_text(site.agents.do(router.node.stats), {}, "")[0].decode()
     assert f'kvmesh_router_checks_total{{outcome="{outcome}"}} 4.0' in metrics
 
 

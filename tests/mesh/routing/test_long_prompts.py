@@ -7,9 +7,9 @@ import pytest
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
-from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.price import PrefillCost
 from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.protocol.responses.agent_stats import OWN_DISK
 from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.history import EngineId
 from kvmesh.routing.node_load import NodeLoad, RelayedReport

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from kvmesh.discovery import ClusterMap, Journal, Run
-from kvmesh.disk import OWN_DISK
+from kvmesh.protocol.responses.agent_stats import OWN_DISK
 from kvmesh.routing.account import EngineAccount, SentRequest
 from kvmesh.routing.history import EngineId
 from kvmesh.routing.node_load import NodeLoad

@@ -11,13 +11,14 @@ from unittest import mock
 import pytest
 
 import kvmesh.aio
-from kvmesh.disk import OWN_DISK
 from kvmesh.keys import descriptions
 from kvmesh.protocol import queries
+from kvmesh.protocol.queries.table import Access
+from kvmesh.protocol.responses.agent_stats import OWN_DISK
 from kvmesh.routing import loads
-from kvmesh.routing.engine_loads import ENGINES_MAX, QUEUE_KEPT_S, SERVED_KEPT_S, EngineLoads, ProcessId
+from kvmesh.routing.engine_loads import ENGINES_MAX, QUEUE_KEPT_S, EngineLoads, ProcessId
 from kvmesh.routing.loads import AgentLoads
-from kvmesh.routing.node_load import NodeLoad
+from kvmesh.routing.node_load import SERVED_KEPT_S, NodeLoad
 from kvmesh.routing.parameters import DEFAULT
 from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import CallerError, ProtocolError, UnreachableError
@@ -76,7 +77,7 @@ def test_prompt_is_routed_to_the_node_caching_it_until_that_node_is_busy(agents:
     agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
     for mesh in (mesh_a, mesh_b):
         mesh.tell_load(0, 1000.0)
-    agents.wait_for(lambda: all(agent.node.queries.reports.load().prefill_tokens_per_s for agent in (a, b)))
+    agents.wait_for(lambda: all(agent.reports.load().prefill_tokens_per_s for agent in (a, b)))
     found = mesh_b.route(SPACE, chain, tokens=100, will_send=False)
     assert (found["node"], found["reason"]) == ("a", "5 of 5 chunks cached")
     first, second = found["candidates"]
@@ -84,7 +85,7 @@ def test_prompt_is_routed_to_the_node_caching_it_until_that_node_is_busy(agents:
     assert (second["node"], second["fetch_chunks"], second["assumed"]) == ("b", 5, ["fetch"])
     assert mesh_b.route(SPACE, chain, nodes=["b"])["node"] == "b"
     mesh_a.tell_load(100_000)
-    agents.wait_for(lambda: a.node.queries.reports.load().queue_tokens == 100_000)
+    agents.wait_for(lambda: a.reports.load().queue_tokens == 100_000)
     assert mesh_b.route(SPACE, chain)["node"] == "b"
 
 
@@ -95,7 +96,7 @@ def test_a_prompt_leaves_its_holder_only_for_a_clearly_faster_engine(agents, rat
     agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
     agents.mesh("a").tell_load(0, 1000.0)
     agents.mesh("b").tell_load(0, rate)
-    agents.wait_for(lambda: all(agent.node.queries.reports.load().prefill_tokens_per_s for agent in (a, b)))
+    agents.wait_for(lambda: all(agent.reports.load().prefill_tokens_per_s for agent in (a, b)))
     assert agents.mesh("b").route(SPACE, chain, tokens=150)["node"] == chosen
 
 
@@ -106,7 +107,7 @@ def test_idle_engine_beats_a_decode_busy_engine_that_caches_a_short_prefix(agent
     agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
     agents.mesh("a").tell_load(0, 1000.0, open_requests=24)
     agents.mesh("b").tell_load(0, 1000.0)
-    agents.wait_for(lambda: all(agent.node.queries.reports.load().prefill_tokens_per_s for agent in (a, b)))
+    agents.wait_for(lambda: all(agent.reports.load().prefill_tokens_per_s for agent in (a, b)))
     assert agents.mesh("b").route(SPACE, chain, tokens=100)["node"] == "b"
 
 
@@ -130,8 +131,8 @@ def test_route_uses_defaults_for_unreported_load_and_counts_dispatched_prompts(
 def test_routers_learn_the_models_that_an_engine_serves(agents: LocalAgents) -> None:
     a = agents.start("a")
     agents.mesh("a").tell_load(7, serves={"chat": SPACE})
-    agents.wait_for(lambda: a.node.queries.reports.load().queue_tokens == 7)
-    load = agents.do(a.node.queries.reports.load)
+    agents.wait_for(lambda: a.reports.load().queue_tokens == 7)
+    load = agents.do(a.reports.load)
     assert descriptions.namespace_from_json(load.serves["chat"].encode()) == SPACE
     assert a.engines.serves(time.monotonic() + QUEUE_KEPT_S + 1) == load.serves
     assert a.engines.serves(time.monotonic() + SERVED_KEPT_S + 1) == {}
@@ -157,7 +158,7 @@ def test_controller_reports_the_models_of_all_engines(agents: LocalAgents) -> No
     agents.mesh("a").tell_load(7, serves={"chat": SPACE})
     controller = agents.start_controller("c", join=("a",))
     agents.wait_for(lambda: controller.discovery.agents())
-    told = json.loads(agents.run(controller.queries.answer(queries.encode(queries.LoadQuery()))()))
+    told = json.loads(agents.run(controller.queries.answer(queries.encode(queries.LoadQuery()), Access.MEMBER)()))
     assert descriptions.namespace_from_json(told["serves"]["chat"].encode()) == SPACE
 
 
@@ -166,7 +167,7 @@ def test_engine_can_report_its_url(agents: LocalAgents) -> None:
     a.engines.urls = ("http://x:1",)
     for url in ("http://pod:1", ""):
         agents.mesh("a").tell_load(0, url=url)
-    agents.wait_for(lambda: a.node.queries.reports.load().engines == ("http://x:1", "http://pod:1"))
+    agents.wait_for(lambda: a.reports.load().engines == ("http://x:1", "http://pod:1"))
     later = time.monotonic() + QUEUE_KEPT_S + 1
     assert a.engines.load(later, {}).engines == ("http://x:1",)
 
@@ -175,7 +176,7 @@ def test_prefill_rate_passed_to_get_appears_in_the_nodes_load_report(agents: Loc
     a = agents.start("a")
     mesh = agents.mesh("a")
     mesh.get(SPACE, chain_of(SPACE, 1), prefill_tokens_per_s=123.0, deadline_s=0).close()
-    assert agents.do(a.node.queries.reports.load) == NodeLoad(None, 123.0)
+    assert agents.do(a.reports.load) == NodeLoad(None, 123.0)
 
 
 def test_read_only_node_can_query_routes(agents: LocalAgents) -> None:
@@ -209,8 +210,7 @@ def test_asyncio_client_reports_load_and_routes(agents: LocalAgents, tmp_path: P
 
 
 def test_locate_reports_how_many_chunks_need_no_disk_read(agents: LocalAgents) -> None:
-    node, chain = agents.start("a").node, SPACE.chain(list(range(3 * SPACE.chunk_tokens)))
-    local = node.queries.reports.local
+    local, chain = agents.start("a"), SPACE.chain(list(range(3 * SPACE.chunk_tokens)))
     agents.do(lambda: [local.journal.admit(key, bytes(16), 1, "disk" if key == chain[2] else "ram") for key in chain])
     assert agents.mesh("a").locate(chain)["holders"] == [
         {"node": "a", "run_chunks": 3, "tier": "disk", "fast_chunks": 2}
@@ -220,11 +220,11 @@ def test_locate_reports_how_many_chunks_need_no_disk_read(agents: LocalAgents) -
 def test_load_report_gives_a_peers_memory_bandwidth_not_its_disk_bandwidth(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handler = agents.start("a").node.queries.reports
+    handler = agents.start("a").reports
     rows = [("b", "ram", 9e9, 2.0), ("b", "disk", 1e8, 1.0), (OWN_DISK, "disk", 2e8, 1.0)]
     unconfirmed = {"confirmed_bytes_per_s": None, "confirmed_age_s": None}
     paths = [dict(zip(("peer", "tier", "bytes_per_s", "age_s"), row, strict=True)) | unconfirmed for row in rows]
-    monkeypatch.setattr(handler, "local", handler.local._replace(paths=lambda: paths))
+    monkeypatch.setattr(handler, "_measured_paths", lambda: paths)
     assert agents.do(handler.load).paths == {"b": 9e9, OWN_DISK: 2e8}
 
 
@@ -271,7 +271,7 @@ def test_agent_reports_the_fraction_of_prefill_caused_by_evictions(agents):
     def share_after(chain):
         mesh.report_request(SPACE, [chain], prompt_tokens=tokens + 1, engine_tokens=0, loaded_tokens=0)
         put(mesh, SPACE, chain)
-        return agents.do(agent.node.queries.reports.load).evicted_share
+        return agents.do(agent.reports.load).evicted_share
 
     assert [share_after(chain) for chain in chains] == [0] * 4
     assert [share_after(chain) for chain in chains * 2][-1] > DEFAULT.evicted_share_max

@@ -7,9 +7,9 @@ import time
 import pytest
 
 import kvmesh
+from kvmesh.protocol.messages import ReserveRefusal
 from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.store import awaited
-from kvmesh.store.chunk import ReserveRefusal
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from tests.support.agents import LocalAgents

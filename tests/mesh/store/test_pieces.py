@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import pytest
 
+from kvmesh.protocol.messages import ReserveRefusal
 from kvmesh.store import chains as store_chains
 from kvmesh.store import places, victim_search
 from kvmesh.store.chains import WALKED_MAX
-from kvmesh.store.chunk import ReserveRefusal
 from kvmesh.store.eviction import DEFERRED_S_MAX, Eviction
 from kvmesh.store.places import Position
 from kvmesh.store.store import Store

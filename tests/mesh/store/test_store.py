@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, rule
 
-from kvmesh.store.chunk import Chunk, ReserveRefusal
+from kvmesh.protocol.messages import ReserveRefusal
+from kvmesh.store.chunk import Chunk
 from tests.mesh.store.recorder import PAGE, SPACE, Recorder, key
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvmesh.store.chunk import ReserveRefusal
+from kvmesh.protocol.messages import ReserveRefusal
 from tests.mesh.store.recorder import PAGE, SPACE, Recorder, key
 
 

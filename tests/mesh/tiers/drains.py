@@ -40,14 +40,14 @@ def start(agents):
 
 def fail_offers(node, fails):
     """Make a node fail the probes and offers for which `fails(query)` is true."""
-    local = node.agent.node.queries.reports.local
+    real_adopt = node.agent.adopter.adopt
 
     async def adopt(query):
         if fails(query):
             raise ProtocolError("it has failed")
-        return await local.adopt(query)
+        return await real_adopt(query)
 
-    node.agent.node.queries.reports.local = local._replace(adopt=adopt)
+    node.agent.adopter.adopt = adopt
 
 
 def fill(node, chunks, seeds, space=SPACE, *, age_s=0, length=4):

@@ -49,7 +49,7 @@ def test_overview_includes_history_engine_load_and_served_model_name(agents, mon
     agent, mesh = agents.start("a"), agents.mesh("a")
     mesh.tell_load(700, serves={"smol": SPACE}, open_requests=3)
     mesh.put(SPACE, {SPACE.chain([1] * SPACE.chunk_tokens)[0]: lambda view: None})
-    overview = Overview(agent.node.queries.views, agent.node.queries.health, agent.node.discovery)
+    overview = Overview(agent.node.views, agent.node.health, agent.node.discovery)
     agents.run(overview._sample())
     mesh.report_request(SPACE, [], prompt_tokens=100, engine_tokens=60)
     agents.run(overview._sample())
@@ -72,7 +72,7 @@ def test_agent_in_a_large_cluster_records_history_only_after_a_page_visit(
     monkeypatch.setattr(history, "SAMPLE_S", 0.001)
     monkeypatch.setattr("kvmesh.web.overview.RECORDING_AGENTS_MAX", agents_max)
     node = agents.start("a").node
-    overview = Overview(node.queries.views, node.queries.health, node.discovery)
+    overview = Overview(node.views, node.health, node.discovery)
 
     async def scene():
         if is_watched:

@@ -47,13 +47,13 @@ def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: py
         listening = port.listen("127.0.0.1", 0)
         assert listening is not None
         async with controller_of(crowd) as node, browser(tmp_path) as page, AsyncExitStack() as stack:
-            nodes, top = node.queries.views.nodes, node.queries.views.top.document
+            nodes, top = node.views.nodes, node.views.top.document
 
             async def renamed_top() -> Any:
                 return renamed(await top())
 
-            monkeypatch.setattr(node.queries.views, "nodes", lambda: renamed(nodes()))
-            monkeypatch.setattr(node.queries.views.top, "document", renamed_top)
+            monkeypatch.setattr(node.views, "nodes", lambda: renamed(nodes()))
+            monkeypatch.setattr(node.views.top, "document", renamed_top)
             routes = Api(node.queries, node.discovery).routes()
             close = await server.serve(listening, Guard(lambda: [KEY], on_loopback=False), routes)
             stack.push_async_callback(close)

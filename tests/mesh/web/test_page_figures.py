@@ -56,8 +56,8 @@ async def scene_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, width: int) 
 
     async with controller_of(crowd) as node, browser(tmp_path) as page:
         more_members: list[Any] = []
-        nodes = node.queries.views.nodes
-        monkeypatch.setattr(node.queries.views, "nodes", lambda: nodes() | {"nodes": nodes()["nodes"] + more_members})
+        nodes = node.views.nodes
+        monkeypatch.setattr(node.views, "nodes", lambda: nodes() | {"nodes": nodes()["nodes"] + more_members})
         api = Api(node.queries, node.discovery)
         close = await server.serve(listening, Guard(None, on_loopback=True), api.routes())
         try:

@@ -51,7 +51,7 @@ def nodes(agents, monkeypatch, tmp_path):
             with urlopen(f"http://127.0.0.1:{agent.node.http_address.rpartition(':')[2]}/{path}") as response:
                 return response.read().decode()
 
-        yield [agents.do(node.queries.stats) for node in (agent.node, cache.node, router.node, controller)], read
+        yield [agents.do(node.stats) for node in (agent.node, cache.node, router.node, controller)], read
 
 
 def test_responses_have_exactly_their_declared_fields(nodes):

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 from kvmesh.engines.hints import Hint, hint_in
 from kvmesh.engines.purges import covers
 from kvmesh.keys.descriptions import tag_of
+from kvmesh.keys.label_sets import UNREADABLE_LABEL, label_set
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.queries.purge_log import Tombstone
-from kvmesh.store.label_table import UNREADABLE_LABEL, label_set
 
 log = logging.getLogger("vllm.kvmesh")
 

@@ -15,7 +15,9 @@ from kvmesh.discovery.gossip.keys import KeysResult, NodeKeys
 from kvmesh.discovery.head import Head, node_id
 from kvmesh.discovery.membership import Conflict
 from kvmesh.protocol import queries
-from kvmesh.queries.query_handler import QueryHandler
+from kvmesh.protocol.queries.table import Access, QueryTable
+from kvmesh.queries.cluster_views import ClusterViews
+from kvmesh.queries.node_commands import NodeCommands
 from kvmesh.transport.errors import CallerError, ProtocolError
 from tests.support.agents import LocalAgents
 from tests.support.virtual_time import VirtualClock
@@ -44,7 +46,7 @@ def head(name: str) -> Head:
 
 
 class FakeDiscovery:
-    """The part of discovery that `QueryHandler` uses."""
+    """The part of discovery that the views and commands use."""
 
     identity = Identity("a", "agent", EPOCH, "127.0.0.1:1")
     join_refusal = ""
@@ -78,8 +80,14 @@ async def no_call(address: str, request: bytes, *, timeout_s: float) -> bytes:
     raise AssertionError("these queries need no other node")
 
 
-def handler(discovery: FakeDiscovery) -> QueryHandler:
-    return QueryHandler(discovery, dict, no_call)  # type: ignore[arg-type]
+def views(discovery: FakeDiscovery) -> ClusterViews:
+    return ClusterViews(discovery, no_call, None)
+
+
+def answer_of(discovery: FakeDiscovery, body: bytes):
+    table = QueryTable("controller")
+    NodeCommands(table, discovery, no_call).add_queries(table)
+    return table.answer(body, Access.MEMBER)
 
 
 def member(name: str, **fields: Any) -> Member:
@@ -91,7 +99,7 @@ def member(name: str, **fields: Any) -> Member:
 
 
 def nodes(*members: Member) -> dict[str, dict[str, Any]]:
-    found = handler(FakeDiscovery(*members)).views.nodes()["nodes"]
+    found = views(FakeDiscovery(*members)).nodes()["nodes"]
     return {node["name"]: node for node in found}
 
 
@@ -119,7 +127,7 @@ def test_journal_head_age_is_zero_for_the_local_node_and_none_for_a_controller()
 
 
 def test_nodes_reports_name_conflicts():
-    conflicts = handler(FakeDiscovery()).views.nodes()["conflicts"]
+    conflicts = views(FakeDiscovery()).nodes()["conflicts"]
     assert conflicts == [{"name": "b", "address": "127.0.0.1:2", "other_address": "127.0.0.1:3"}]
 
 
@@ -132,8 +140,7 @@ def test_serf_agent_is_listed_without_kvmesh_fields():
 
 def test_cluster_key_query_is_answered_asynchronously():
     discovery = FakeDiscovery()
-    asked = handler(discovery)
-    answer = asked.answer(queries.encode(queries.KeysQuery("install", KEY)))
+    answer = answer_of(discovery, queries.encode(queries.KeysQuery("install", KEY)))
     assert callable(answer)
     assert discovery.asked == []
     assert json.loads(asyncio.run(answer())) == DOCUMENT
@@ -145,7 +152,7 @@ def test_malformed_cluster_key_query_is_rejected(question: list[Any]):
     import msgspec
 
     with pytest.raises(ProtocolError):
-        handler(FakeDiscovery()).answer(msgspec.msgpack.encode(question))
+        answer_of(FakeDiscovery(), msgspec.msgpack.encode(question))
 
 
 def test_cluster_key_query_does_not_block_other_requests(tmp_path: Path):
