@@ -39,7 +39,7 @@ from kvmesh.transport.interface import (
     Transport,
     Want,
 )
-from kvmesh.transport.limits import COPY_THREADS, INSTANCE_BYTES, MIB
+from kvmesh.transport.limits import COPY_THREADS, INSTANCE_BYTES
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings
 from kvmesh.transport.nixl.status import RdmaStatus, status_without_nixl
 from kvmesh.transport.onesided.contract import OneSidedBackend
@@ -58,6 +58,7 @@ from kvmesh.transport.route_table import FALLBACK_BACKEND, RouteTable
 from kvmesh.transport.shm.shm_backend import ShmBackend
 from kvmesh.transport.zmq.lanes import lane_count
 from kvmesh.transport.zmq.transport import ZmqTransport, open_zmq
+from kvmesh.units import MIB
 
 if TYPE_CHECKING:
     from kvmesh.transport.nixl.nixl_backend import NixlBackend

@@ -53,7 +53,6 @@ from kvmesh.transport.limits import (
     ITEM_COST_BYTES,
     ITEMS_PER_MESSAGE_MAX,
     KEY_BYTES,
-    KIB,
     MESH_PROTOCOL_VERSION,
     MESSAGE_BYTES_MAX,
     READ_WINDOW_BYTES_MAX,
@@ -62,6 +61,7 @@ from kvmesh.transport.limits import (
     SLICE_RUNS_MAX,
     SLICES_PER_READ_MAX,
 )
+from kvmesh.units import KIB
 
 SERVED_READ_LEASE_S_MAX: Final = DEADLINE_MAX_S + 1.0
 """The longest time that a reader may ask a holder to keep a read open: the longest deadline, plus a second."""

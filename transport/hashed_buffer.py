@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol
 import numpy as np
 import xxhash
 
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 STEP_BYTES: Final = MIB // 2
 

@@ -7,9 +7,7 @@ wait. This module imports nothing.
 
 from typing import Final
 
-KIB: Final = 1024
-MIB: Final = 1024 * KIB
-GIB: Final = 1024 * MIB
+from kvmesh.units import GIB, KIB, MIB
 
 # --- versions ------------------------------------------------------------------------------------------------------
 MESH_PROTOCOL_VERSION: Final = 4

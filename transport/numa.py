@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from kvmesh.transport import syscalls
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 NODES = Path("/sys/devices/system/node")
 OWN_STATUS = Path("/proc/self/status")

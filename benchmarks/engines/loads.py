@@ -35,7 +35,7 @@ from kvmesh.engines.sglang.memory import HostPages
 from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
 from kvmesh.engines.vllm.worker.load_stream import PIECE_BYTES_MAX, PIECE_CHUNKS_MAX
 from kvmesh.fetch.load_choice import PAGES_PER_CALL
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 TITLE = "loads: what local loads and saves cost an engine"
 THREADS = 8

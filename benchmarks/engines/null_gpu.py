@@ -26,7 +26,7 @@ from kvmesh.engines.vllm.worker.gpu_blocks import GpuBlocks
 from kvmesh.engines.vllm.worker.load_stream import LoadStream
 from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
-from kvmesh.transport.limits import GIB
+from kvmesh.units import GIB
 
 BUS_BYTES_PER_S = 25e9
 DEADLINE_S = 60

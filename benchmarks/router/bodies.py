@@ -39,7 +39,7 @@ from kvmesh.router.server import Proxy
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt_router import PromptRouter
 from kvmesh.settings import RouterSettings
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 TITLE: Final = "bodies: the router's CPU time and memory for one request"
 USUAL_TURNS: Final = 100

@@ -34,7 +34,8 @@ from kvmesh.discovery.messages import (
 )
 from kvmesh.discovery.packing import DESCRIBE, HELD, NO_ENTRIES, Entry, EntryHeader, pack
 from kvmesh.transport.errors import ProtocolError
-from kvmesh.transport.limits import KEY_BYTES, MIB
+from kvmesh.transport.limits import KEY_BYTES
+from kvmesh.units import MIB
 
 SNAPSHOTS_AT_ONCE_MAX: Final = 8
 """The maximum number of peers that may download this node's snapshot concurrently."""

@@ -23,7 +23,7 @@ from kvmesh.demo.children import Children, DemoError, wait_for
 from kvmesh.fetch.price import crossover_tokens
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.transport.errors import SettingsError
-from kvmesh.transport.limits import KIB, MIB
+from kvmesh.units import KIB, MIB
 
 if TYPE_CHECKING:
     from kvmesh.client.mesh import Mesh

@@ -22,7 +22,7 @@ from kvmesh.config_file import NO_CONFIG
 from kvmesh.protocol.responses.agent_stats import CpuStats
 from kvmesh.settings import parse_size
 from kvmesh.transport.errors import AgentUnavailableError, CallerError, SettingsError
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 if TYPE_CHECKING:
     from kvmesh.client.mesh import Mesh

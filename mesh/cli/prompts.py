@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from kvmesh.cli.files import STDIN, chain_of_tokens, read_space, read_text, read_tokens
-from kvmesh.cli.options import MODEL_IGNORED, ModelName, SpaceFile, TokensFile, served
+from kvmesh.cli.options import API_KEY, MODEL_IGNORED, ModelName, SpaceFile, TokensFile, served
 from kvmesh.cli.output import print_note
-from kvmesh.cli.warm import API_KEY
 from kvmesh.transport.errors import CallerError, SettingsError, UnreachableError
 
 if TYPE_CHECKING:

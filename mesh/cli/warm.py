@@ -14,7 +14,7 @@ import typer
 
 from kvmesh.cli import options
 from kvmesh.cli.files import read_text
-from kvmesh.cli.options import AgentSocket, AsJson, ConfigFile
+from kvmesh.cli.options import API_KEY, AgentSocket, AsJson, ConfigFile
 from kvmesh.cli.output import counted, human_bytes, human_duration, print_json, print_line, print_note
 from kvmesh.cli.progress import Progress
 from kvmesh.settings import parse_duration
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 FORMATS = ("auto", "text", "requests")
 FAILURES_SHOWN_MAX = 10
-API_KEY = "KVMESH_ENGINE_API_KEY"
 
 
 def warm(

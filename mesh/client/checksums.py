@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.hashed_buffer import compiled_function
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 CHECKSUM_THREADS: Final = min(8, (os.cpu_count() or 1) // 4)
 """Threads for checksums, in addition to the thread that copies."""

@@ -38,11 +38,10 @@ with needs("torch"):
     import torch
 
 from kvmesh.client import host_regions, registration
-from kvmesh.client.connection import Mappings
-from kvmesh.client.pinned_arena import PinnedArena
+from kvmesh.client.pinned_arena import Mappings, PinnedArena
 from kvmesh.store.arena import Arena
 from kvmesh.transport.errors import KVMeshError
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 STEP_BYTES = 8 * MIB
 """The size of each region that is registered with CUDA, unless huge pages are larger. Registering one takes a few

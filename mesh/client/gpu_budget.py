@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from kvmesh.transport.limits import GIB, MIB
+from kvmesh.units import GIB, MIB
 
 GPU_BYTES_MAX = 384 * MIB
 """What page tables may take of the engine's own margin. vLLM leaves at least 1 GiB free, of which 512 MiB are for all

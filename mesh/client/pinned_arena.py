@@ -1,9 +1,10 @@
-"""The mapping of the arena that a client registers with CUDA. It needs no torch: every client has one."""
+"""A client's mappings of the arena, one of which it registers with CUDA. They need no torch: every client has them."""
 
 from __future__ import annotations
 
 import mmap
 import os
+from typing import NamedTuple
 
 from kvmesh.store.arena import Arena
 
@@ -27,3 +28,14 @@ def huge_page_bytes(fd: int) -> int:
     except OSError:  # a sandbox may refuse it
         return 0
     return page_bytes if page_bytes > mmap.PAGESIZE else 0
+
+
+class Mappings(NamedTuple):
+    """A client's three memory mappings of the agent's arena (its shared-memory cache)."""
+
+    writable: Arena
+    """The read-write mapping, through which a put fills its reserved chunks."""
+    readable: Arena
+    """The read-only mapping, which backs the tensors that a get returns."""
+    pinned: PinnedArena
+    """The mapping for GPU copies (`kvmesh.client.cuda`). It uses only address space until the first copy."""

@@ -12,8 +12,8 @@ import threading
 from collections import deque
 from pathlib import Path
 
-from kvmesh.client.connection import AgentSocket, Mappings, exhausted, forget_in_child
-from kvmesh.client.pinned_arena import PinnedArena
+from kvmesh.client.connection import AgentSocket, exhausted, forget_in_child
+from kvmesh.client.pinned_arena import Mappings, PinnedArena
 from kvmesh.client.watch import Watchdog
 from kvmesh.limits import CLIENT_CONNECTIONS_MAX, CLIENT_REPLY_GRACE_S
 from kvmesh.store.arena import Arena

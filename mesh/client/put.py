@@ -13,7 +13,7 @@ import torch
 
 from kvmesh.client import cuda, tensors
 from kvmesh.client.checksums import start_put_checksums
-from kvmesh.client.connection import Mappings
+from kvmesh.client.pinned_arena import Mappings
 from kvmesh.keys.namespace import Namespace
 from kvmesh.store.arena import Arena
 

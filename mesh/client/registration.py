@@ -43,7 +43,7 @@ import torch
 from kvmesh.client import amd_limit, gpu_budget, host_regions
 from kvmesh.store.arena import Arena
 from kvmesh.transport.errors import KVMeshError
-from kvmesh.transport.limits import GIB, MIB
+from kvmesh.units import GIB, MIB
 
 RESUME_PAUSES_S = (10.0, 60.0, 600.0)
 """How long registering rests after each refusal of a step. After one more refusal, it ends."""

@@ -11,8 +11,8 @@ from kvmesh.disk.volume import Volume, aligned_buffer
 from kvmesh.store.chunk import Chunk
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.interface import Want
-from kvmesh.transport.limits import MIB
 from kvmesh.transport.slices import extract_slice
+from kvmesh.units import MIB
 
 WRITE_CHUNKS_MAX: Final = 64
 WRITE_BYTES_MAX: Final = 64 * MIB

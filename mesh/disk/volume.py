@@ -30,7 +30,7 @@ from kvmesh.limits import EXTENT_ALIGNMENT_BYTES as PAGE
 from kvmesh.store.extents import page_aligned
 from kvmesh.transport import syscalls
 from kvmesh.transport.errors import SettingsError
-from kvmesh.transport.limits import GIB, KIB, MIB
+from kvmesh.units import GIB, KIB, MIB
 
 FOLDER: Final = "kvmesh"
 BYTES_PER_RECORD: Final = 64 * KIB

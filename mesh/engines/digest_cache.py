@@ -21,7 +21,7 @@ from typing import Final
 import xxhash
 
 from kvmesh.settings import state_dir_default
-from kvmesh.transport.limits import KIB, MIB
+from kvmesh.units import KIB, MIB
 
 FILE_BYTES_MIN: Final = 1 * MIB
 """Smaller files bypass the cache: hashing them is as fast as looking up their digest."""

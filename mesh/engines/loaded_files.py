@@ -18,7 +18,7 @@ import psutil  # type: ignore[import-untyped]
 import xxhash
 
 from kvmesh.transport.file_status import exists, is_folder
-from kvmesh.transport.limits import KIB
+from kvmesh.units import KIB
 
 SAMPLES: Final = 4
 SAMPLE_BYTES: Final = 16 * KIB

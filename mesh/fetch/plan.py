@@ -71,7 +71,7 @@ from kvmesh.fetch.shares import (
     assign_chunks,
 )
 from kvmesh.protocol.reasons import Reason
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 FETCH_FAILED_HOLDERS_MAX: Final = 2
 """A chunk is a miss after this many holders have failed to deliver it, which bounds the cost of a stale cluster index.

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvmesh.fetch.price import DEADLINE_OPTIMISM
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 PLAN_READS_PER_HOLDER_MAX: Final = 2
 """The pipeline depth: open reads per holder in one plan. Two allow for one that is nearly done, and the next."""

@@ -52,7 +52,8 @@ from kvmesh.keys.tensor_spec import TensorSpec as TensorSpec
 from kvmesh.keys.tensor_spec import is_size
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.transport.errors import NamespaceError
-from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, CHUNK_BYTES_MAX, KEY_BYTES, KIB
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, CHUNK_BYTES_MAX, KEY_BYTES
+from kvmesh.units import KIB
 
 if TYPE_CHECKING:
     import torch

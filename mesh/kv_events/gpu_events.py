@@ -32,7 +32,8 @@ from kvmesh.kv_events.gpu_cache import EngineCache, GpuChange
 from kvmesh.protocol.responses.agent_stats import EventStreamStats
 from kvmesh.routing.engine_loads import EngineLoads
 from kvmesh.settings import parse_engine_events
-from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S, MIB
+from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S
+from kvmesh.units import MIB
 
 ENGINE_GONE_S: Final = 5.0
 ENGINE_POLL_S: Final = 1.0

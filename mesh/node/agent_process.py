@@ -20,8 +20,8 @@ from kvmesh.protocol.responses.agent_stats import PlacementWarning
 from kvmesh.settings import AgentSettings
 from kvmesh.store.arena import Arena
 from kvmesh.transport import numa
-from kvmesh.transport.limits import GIB
 from kvmesh.transport.supervisor import report_error
+from kvmesh.units import GIB
 
 log = logging.getLogger(__name__)
 

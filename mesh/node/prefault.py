@@ -29,8 +29,8 @@ from typing import Final
 from kvmesh.node import placement
 from kvmesh.node.memory import Memory, memory_now
 from kvmesh.transport import numa
-from kvmesh.transport.limits import MIB
 from kvmesh.transport.syscalls import MADV_POPULATE_READ, signal_at_parent_exit
+from kvmesh.units import MIB
 
 PREFAULT_STEP_BYTES: Final = numa.STRIPE_BYTES
 """The amount allocated per step, which takes a few milliseconds."""

@@ -11,8 +11,8 @@ from kvmesh.problems.forecast import forecast
 from kvmesh.problems.state import NO_STATS, ClusterState, ReportedDisk, problem
 from kvmesh.protocol.responses.agent_stats import RdmaStats
 from kvmesh.protocol.responses.problems import Problem
-from kvmesh.transport.limits import GIB
 from kvmesh.transport.nixl.settings import NIXL_INSTALL
+from kvmesh.units import GIB
 from kvmesh.wording import counted, size_text
 
 EVICTED_SHARE_MAX: Final = 0.2

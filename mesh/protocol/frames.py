@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvmesh.transport.errors import CallerError, ProtocolError
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 AGENT_FRAME_BYTES_MAX: Final = 4 * MIB
 """The longest message on the unix socket. The bytes of chunks are not sent there: they are in the arena."""

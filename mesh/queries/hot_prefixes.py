@@ -14,7 +14,7 @@ from typing import Final
 
 from kvmesh.active_rows import IDLE_S
 from kvmesh.protocol.responses.usage import PREFIX_MARKS, Prefix, PrefixKeys
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 PREFIXES_REMEMBERED_MAX: Final = 1024
 KEYS_BYTES_MAX: Final = 8 * MIB

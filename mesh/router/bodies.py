@@ -13,7 +13,7 @@ from aiohttp import HttpVersion11, hdrs, web
 
 from kvmesh.limits import BODY_MEMORY_BYTES_DEFAULT
 from kvmesh.router.refusal import in_api_form, refusal
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 BODY_BYTES_MAX: Final = 256 * MIB
 LARGE_BYTES_MIN: Final = 8 * MIB

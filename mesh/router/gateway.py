@@ -51,7 +51,7 @@ from kvmesh.router.statistics import LOGGED_CHARS_MAX
 from kvmesh.router.tries import Tries
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import SettingsError
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 SERVICE: Final = "envoy.service.ext_proc.v3.ExternalProcessor"
 ALIVE: Final = ("", "liveness")

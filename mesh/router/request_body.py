@@ -30,7 +30,7 @@ from kvmesh.prompts.json_shape import (
 )
 from kvmesh.router.bodies import Body
 from kvmesh.router.refusal import refusal
-from kvmesh.transport.limits import KIB, MIB
+from kvmesh.units import KIB, MIB
 
 NOT_STANDARD: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
 """What msgspec raises for a text that it cannot decode."""

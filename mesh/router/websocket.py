@@ -10,7 +10,7 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from kvmesh.router.headers import to_engine
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 MESSAGE_BYTES_MAX: Final = 64 * MIB
 _HANDSHAKE: Final = "sec-websocket-"

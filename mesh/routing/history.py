@@ -23,7 +23,7 @@ from kvmesh.prompts.hashes import PromptHashes
 from kvmesh.protocol.prompt_tags import ListedPrompt
 from kvmesh.protocol.responses.agent_stats import TagStats
 from kvmesh.routing.turn_table import TurnTable
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 TABLE_BYTES_MAX: Final = 64 * MIB
 """Enough for about 3,700 conversations of 100,000 tokens. The keys of evicted ones are queried from their agents."""

@@ -22,7 +22,7 @@ import numpy as np
 
 from kvmesh.transport import numa, syscalls
 from kvmesh.transport.errors import SettingsError
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 FAULT_AROUND_BYTES: Final = 64 * 1024
 """How much Linux maps with one read fault, by default."""

@@ -21,7 +21,7 @@ from kvmesh.protocol.responses.agent_stats import Durations, EvictedTokens, Tena
 from kvmesh.protocol.responses.problems import CAUSES, Problem
 from kvmesh.protocol.responses.stats import RouterStats, StatsResponse, TransportStats
 from kvmesh.protocol.responses.usage import NO_TENANT, OTHERS, UNKNOWN_TENANT
-from kvmesh.transport.limits import GIB
+from kvmesh.units import GIB
 from kvmesh.version import __version__
 
 Document = Mapping[str, Any]

@@ -20,7 +20,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from kvmesh.prompts.json_shape import is_surely_small, shape_of
 from kvmesh.transport.errors import CallerError
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from kvmesh.web.closing import close_server
 from kvmesh.web.guard import READY_PATH, Guard
 from kvmesh.web.malformed import new_protocol

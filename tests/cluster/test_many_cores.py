@@ -6,7 +6,7 @@ import pytest
 
 import kvmesh
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.support import content
 from tests.support.cluster import Cluster
 from tests.support.cores import with_cores

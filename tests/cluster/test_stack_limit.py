@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvmesh.protocol import messages
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.cluster

@@ -6,7 +6,7 @@ from unittest import mock
 import torch
 
 from kvmesh.client import cuda, host_regions, registration
-from kvmesh.transport.limits import GIB
+from kvmesh.units import GIB
 from tests.cuda.layer_formats import describe
 from tests.cuda.software_gpu import hollow, streams
 

@@ -23,7 +23,7 @@ from unittest import mock
 
 from kvmesh import Mesh
 from kvmesh.node.agent import Agent
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.days.chunks import DAY_S, HOUR_S, problems, purge
 from tests.days.stamping_engines import SHARED, Owner, Purge, StampingSglang, StampingVllm, Stamps
 

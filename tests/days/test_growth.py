@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 from kvmesh.protocol import queries
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.days.bounded_tables import BOUNDS, VARYING
 from tests.days.census import cyclic_garbage, table_sizes
 from tests.days.engines import Sglang, Vllm

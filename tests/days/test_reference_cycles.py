@@ -23,7 +23,7 @@ from kvmesh.routing.engine_loads import EngineLoads, ProcessId
 from kvmesh.routing.prompt_router import PromptRouter
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import ProtocolError, UnreachableError
-from kvmesh.transport.limits import KIB
+from kvmesh.units import KIB
 from tests.days.census import cyclic_garbage
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE

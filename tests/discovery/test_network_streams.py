@@ -25,7 +25,7 @@ from kvmesh.discovery.gossip.wire.errors import WireError
 from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, ErrorReply, Ping, UserMessage
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.discovery.network_support import WAIT_S, NetworkFactory, RecordingNetwork, play, state_of
 from tests.support.lan_streams import StreamEnd
 from tests.support.virtual_time import VirtualClock

@@ -19,7 +19,7 @@ from kvmesh.discovery.gossip.wire.messages import Message, PushPull
 from kvmesh.discovery.gossip.wire.packet_codec import PacketCodec
 from kvmesh.discovery.gossip.wire.stream_codec import STREAM_BYTES_MAX, StreamCodec
 from kvmesh.discovery.limits import PACKET_BYTES_MAX
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 
 from .inputs import LABEL, Input, Inputs, Target
 

@@ -6,7 +6,7 @@ from statistics import fmean
 
 import psutil
 
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.soak.account import private_bytes
 
 MEMORY_RATIO_MAX = 1.05

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvmesh.node.memory import Memory
-from kvmesh.transport.limits import GIB
+from kvmesh.units import GIB
 from tests.support import workers
 from tests.support.cores import with_cores
 from tests.support.isolation import NO_AGENT, isolate_environment

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kvmesh.store.arena import Arena
 from kvmesh.transport.interface import Region
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.transport.ends import Chunks, CountedLease
 
 ARENA_BYTES = 512 * MIB

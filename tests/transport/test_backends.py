@@ -14,7 +14,7 @@ from kvmesh.transport import route_table as peers
 from kvmesh.transport.backends import OFFER_WAIT_BYTES_MIN, MeshTransport, open_transport
 from kvmesh.transport.errors import ProtocolError, SettingsError, UnreachableError
 from kvmesh.transport.interface import Outcome, Region
-from kvmesh.transport.limits import KIB, MESH_PROTOCOL_VERSION, MIB
+from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 from kvmesh.transport.nixl import nixl_backend as nixl
 from kvmesh.transport.onesided import reader as taking
 from kvmesh.transport.onesided.holder import LeaseServer
@@ -23,6 +23,7 @@ from kvmesh.transport.route_table import BACKEND_RETRY_S
 from kvmesh.transport.shm import shm_backend as shm
 from kvmesh.transport.shm.copies import ShmTransfer
 from kvmesh.transport.zmq.transport import open_zmq
+from kvmesh.units import KIB, MIB
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks

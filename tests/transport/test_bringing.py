@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvmesh.transport.interface import Outcome, Slice
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.transport.ends import LONG_S, Chunks, collect, key, outcomes, part_of, two, wants
 
 

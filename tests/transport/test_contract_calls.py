@@ -8,7 +8,8 @@ import time
 import pytest
 
 from kvmesh.transport.errors import KVMeshError, ProtocolError, UnreachableError
-from kvmesh.transport.limits import KIB, MESSAGE_BYTES_MAX
+from kvmesh.transport.limits import MESSAGE_BYTES_MAX
+from kvmesh.units import KIB
 from tests.transport.ends import (
     LONG_S,
     Ends,

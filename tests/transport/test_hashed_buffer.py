@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvmesh.transport.hashed_buffer import COMPILED, HashedBuffer, PlainHashedBuffer, hashed_buffer
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.support.waiting import wait_until
 from tests.transport.ends import LONG_S, pattern
 

@@ -27,7 +27,6 @@ from kvmesh.transport.limits import (
     LEASE_S_MAX,
     LEASES_PER_READER_MAX,
     MESH_PROTOCOL_VERSION,
-    MIB,
 )
 from kvmesh.transport.onesided import holder as lending_serve
 from kvmesh.transport.onesided import leases as lending
@@ -51,6 +50,7 @@ from kvmesh.transport.onesided.messages import (
     pack_items,
     unpack_items,
 )
+from kvmesh.units import MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, outcomes, pattern

@@ -9,8 +9,8 @@ import pytest
 from kvmesh.transport import memory
 from kvmesh.transport.errors import ProtocolError, SettingsError, UnreachableError
 from kvmesh.transport.interface import Outcome
-from kvmesh.transport.limits import MIB
 from kvmesh.transport.memory import MemoryNetwork
+from kvmesh.units import MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, CountedLease, collect, echo, outcomes, wants
 

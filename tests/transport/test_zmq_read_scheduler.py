@@ -21,8 +21,6 @@ from kvmesh.transport.limits import (
     FRAME_BYTES_DEFAULT,
     ITEM_COST_BYTES,
     ITEMS_PER_MESSAGE_MAX,
-    KIB,
-    MIB,
     READ_WINDOW_BYTES_MAX,
     READ_WINDOW_BYTES_MIN,
 )
@@ -36,6 +34,7 @@ from kvmesh.transport.zmq.read_scheduler import (
     ReadScheduler,
 )
 from kvmesh.transport.zmq.router_socket import FullError, GoneError
+from kvmesh.units import KIB, MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, CountedLease, bytes_of, key, part_of, pattern, wants
 from tests.transport.read_scheduler_driver import Wire, ask, payload_of, read, run, sent_all, sent_bytes, settled

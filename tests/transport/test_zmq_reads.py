@@ -26,12 +26,13 @@ from kvmesh.transport.frames import (
     encode,
 )
 from kvmesh.transport.interface import Landing, Outcome, Want
-from kvmesh.transport.limits import FRAME_BYTES_MAX, KIB, MESH_PROTOCOL_VERSION, MIB
+from kvmesh.transport.limits import FRAME_BYTES_MAX, MESH_PROTOCOL_VERSION
 from kvmesh.transport.zmq import connection_pool as zmq_links
 from kvmesh.transport.zmq import host_resolver as zmq_names
 from kvmesh.transport.zmq import read_scheduler, zmtp
 from kvmesh.transport.zmq import reads as zmq_reads
 from kvmesh.transport.zmq.zmtp import PARTS_PER_MESSAGE_MAX, STAGE_BYTES
+from kvmesh.units import KIB, MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, key, outcomes, pattern, two, wants
 from tests.transport.scripted_peers import ScriptedPeer, bulk_links, bulk_threads, frames, peer, plain_peer, transport

@@ -31,10 +31,8 @@ from kvmesh.transport.frames import (
 )
 from kvmesh.transport.limits import (
     HEADER_BYTES_MAX,
-    KIB,
     MESH_PROTOCOL_VERSION,
     MESSAGE_BYTES_MAX,
-    MIB,
     READ_WINDOW_BYTES,
     READ_WINDOW_BYTES_MIN,
 )
@@ -42,6 +40,7 @@ from kvmesh.transport.zmq import calls as zmq_calls
 from kvmesh.transport.zmq import server as zmq_serve
 from kvmesh.transport.zmq.read_scheduler import ReadScheduler
 from kvmesh.transport.zmq.transport import open_zmq
+from kvmesh.units import KIB, MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, HangingHandler, collect, key, wants
 from tests.transport.scripted_peers import GREETING, READY, ScriptedPeer, frames, transport

@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import msgspec
 
 from kvmesh.transport.errors import ProtocolError
-from kvmesh.transport.limits import KIB
+from kvmesh.units import KIB
 
 NIXL_OFFER_BYTES_MAX: Final = 64 * KIB
 NIXL_METADATA_BYTES_MAX: Final = 32 * KIB

@@ -40,11 +40,12 @@ import msgspec
 from kvmesh.transport import numa, syscalls
 from kvmesh.transport.access import is_loopback
 from kvmesh.transport.interface import Region
-from kvmesh.transport.limits import GIB, MIB, NIXL_START_S
+from kvmesh.transport.limits import NIXL_START_S
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, PORT_DOWN, NixlSettings, active_ports, has_rdma
 from kvmesh.transport.nixl.status import STARTING, RdmaStatus, explain_failure
 from kvmesh.transport.supervisor import supervised_task
 from kvmesh.transport.throttle import ThrottledLog
+from kvmesh.units import GIB, MIB
 
 NIXL_MESSAGE_BYTES_MAX: Final = 1 * MIB
 """The maximum size of a message between an agent and its NIXL process."""

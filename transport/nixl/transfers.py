@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from kvmesh.transport.limits import KIB, MIB, NIXL_PROBE_BYTES
+from kvmesh.transport.limits import NIXL_PROBE_BYTES
 from kvmesh.transport.nixl.process_supervisor import (
     ConnectPeer,
     ForgetPeer,
@@ -34,6 +34,7 @@ from kvmesh.transport.nixl.process_supervisor import (
     ToChild,
     TransferEnded,
 )
+from kvmesh.units import KIB, MIB
 
 NIXL_TRANSFER_BYTES_MAX: Final = 4 * MIB
 """The largest single request submitted to NIXL. A request cannot be cancelled, so stopping a transfer waits for it."""

@@ -38,12 +38,12 @@ from kvmesh.transport.interface import Want
 from kvmesh.transport.limits import (
     HEADER_BYTES_MAX,
     INSTANCE_BYTES,
-    KIB,
     LEASE_CHUNKS_MAX,
     LEASE_S_MAX,
     LEASES_PER_READER_MAX,
     READ_WINDOW_BYTES_MIN,
 )
+from kvmesh.units import KIB
 
 OFFER_BYTES_MAX: Final = 64 * KIB
 """The maximum size of one backend's offer (its connection details). NIXL's metadata takes a few KiB."""

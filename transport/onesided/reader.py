@@ -31,11 +31,9 @@ from kvmesh.transport.interface import Landing, Outcome, Want
 from kvmesh.transport.limits import (
     CALL_TIMEOUT_S,
     COPY_ON_LOOP_BYTES_MAX,
-    KIB,
     LEASE_CHUNKS_MAX,
     LEASE_RUNS_MAX,
     LEASE_S_MAX,
-    MIB,
 )
 from kvmesh.transport.onesided.contract import CopyRun, RemoteArena, Transfer
 from kvmesh.transport.onesided.leases import HolderCall, LeaseReleaser
@@ -53,6 +51,7 @@ from kvmesh.transport.onesided.messages import (
 )
 from kvmesh.transport.slices import run_count, runs
 from kvmesh.transport.zmq.lanes import lane_count
+from kvmesh.units import KIB, MIB
 
 LEASE_RENEW_S: Final = LEASE_S_MAX / 2
 """A reader that is still copying renews its lease this long after it requested it."""

@@ -29,7 +29,6 @@ from kvmesh.transport.limits import (
     FRAME_BYTES_MAX,
     ITEM_COST_BYTES,
     ITEMS_PER_MESSAGE_MAX,
-    MIB,
     READ_WINDOW_BYTES_MAX,
     READS_PER_CONNECTION_MAX,
     READS_SERVED_MAX,
@@ -39,6 +38,7 @@ from kvmesh.transport.loans import LoansOut
 from kvmesh.transport.zmq.packer import Packer
 from kvmesh.transport.zmq.router_socket import FullError, GoneError
 from kvmesh.transport.zmq.zmtp import Buffer
+from kvmesh.units import MIB
 
 FRAMES_PER_WINDOW: Final = 16
 """A frame is at most 1/16 of the window, so that several are in flight at once. Frames of 4 MiB made a single read 3 to

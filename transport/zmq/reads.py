@@ -40,7 +40,6 @@ from kvmesh.transport.frames import (
 from kvmesh.transport.interface import Landing, Outcome, Want
 from kvmesh.transport.limits import (
     FRAME_BYTES_DEFAULT,
-    KIB,
     MESH_PROTOCOL_VERSION,
     READ_GRACE_S,
     READ_WINDOW_BYTES,
@@ -49,6 +48,7 @@ from kvmesh.transport.limits import (
 from kvmesh.transport.zmq.assembly import Assembly
 from kvmesh.transport.zmq.connection_pool import ConnectionPool, PeerConnection
 from kvmesh.transport.zmq.zmtp import FirstFrame, NextFrame, ZmtpError
+from kvmesh.units import KIB
 
 log = logging.getLogger(__name__)
 

@@ -38,11 +38,10 @@ from kvmesh.transport.limits import (
     HEADER_BYTES_MAX,
     HEARTBEAT_INTERVAL_S,
     HEARTBEAT_TIMEOUT_S,
-    KIB,
-    MIB,
     QUIET_HEARTBEAT_INTERVAL_S,
     QUIET_HEARTBEAT_TIMEOUT_S,
 )
+from kvmesh.units import KIB, MIB
 
 STAGE_BYTES: Final = 8 * KIB
 """The size of a connection's staging buffer, which receives headers and commands. It exceeds `HEADER_BYTES_MAX`."""

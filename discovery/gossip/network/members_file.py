@@ -26,7 +26,7 @@ from kvmesh.discovery.gossip.private_file import replace_private
 from kvmesh.discovery.gossip.swim.events import NamedEndpoint
 from kvmesh.discovery.gossip.wire.messages import Endpoint, format_endpoint
 from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX
-from kvmesh.transport.limits import KIB
+from kvmesh.units import KIB
 
 _NAME_PREFIX: Final = "# name "
 MEMBERS_FILE_BYTES_MAX: Final = 64 * KIB

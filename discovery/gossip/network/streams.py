@@ -37,8 +37,8 @@ from kvmesh.discovery.gossip.swim.events import (
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, ErrorReply, Message, Ping, PushPull, UserMessage
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
-from kvmesh.transport.limits import MIB
 from kvmesh.transport.tasks import spawn
+from kvmesh.units import MIB
 
 STREAM_SERVE_TIMEOUT_S: Final = 10.0
 """The timeout for a whole incoming stream: request and response."""

@@ -48,7 +48,8 @@ from kvmesh.discovery.gossip.wire.values import (
     versions,
 )
 from kvmesh.discovery.limits import NODE_META_BYTES_MAX
-from kvmesh.transport.limits import KIB, REFUSAL_CHARS_MAX
+from kvmesh.transport.limits import REFUSAL_CHARS_MAX
+from kvmesh.units import KIB
 
 ACK_PAYLOAD_BYTES_MAX: Final = 1 * KIB
 """The limit on an ack's application payload. Serf's network coordinates take about 150 bytes."""

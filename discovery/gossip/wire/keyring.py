@@ -31,8 +31,8 @@ from kvmesh.discovery.limits import KEYS_PER_RING_MAX
 from kvmesh.discovery.text import decode_text
 from kvmesh.transport.access import READER_PREFIX
 from kvmesh.transport.errors import SettingsError
-from kvmesh.transport.limits import KIB
 from kvmesh.transport.redaction import redacted_value
+from kvmesh.units import KIB
 
 KEY_FILE_BYTES_MAX: Final = 16 * KIB
 

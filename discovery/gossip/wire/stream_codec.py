@@ -26,7 +26,8 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Kind, Message, PushedNode, PushPull, UserMessage
 from kvmesh.discovery.gossip.wire.values import UINT32_MAX, Fields, first_map, flag, number, pack, take
 from kvmesh.discovery.limits import LABEL_BYTES_MAX
-from kvmesh.transport.limits import MIB, PEERS_MAX
+from kvmesh.transport.limits import PEERS_MAX
+from kvmesh.units import MIB
 
 STREAM_BYTES_MAX: Final = 8 * MIB
 """The limit on a stream's message, before and after decompression. memberlist allows 20 MiB, but decompression blocks

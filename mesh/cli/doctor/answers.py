@@ -15,8 +15,8 @@ from kvmesh.answers.pairs import Pair, default_pairs, named_pair, not_reading
 from kvmesh.answers.replicas import Agents, Replica
 from kvmesh.answers.rounds import Row, cross_checks, odd_replicas, try_pairs
 from kvmesh.answers.verdict import Verdict
+from kvmesh.cli.options import API_KEY
 from kvmesh.cli.output import Column, human_duration, print_json, print_line, print_note, print_table, wrapped
-from kvmesh.cli.warm import API_KEY
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.client.controller_client import ControllerClient
 from kvmesh.wording import counted, listed

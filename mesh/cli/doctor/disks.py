@@ -12,7 +12,7 @@ from kvmesh.disk.mounts import MOUNTS, mount_of
 from kvmesh.disk.slots import count_slots
 from kvmesh.disk.volume import FOLDER
 from kvmesh.settings import has_slots
-from kvmesh.transport.limits import GIB
+from kvmesh.units import GIB
 from kvmesh.wording import counted
 
 OLD_NFS: Final = "NFS before 4.2 cannot reserve space, so it can fill up later"

@@ -21,7 +21,7 @@ from kvmesh.client.pinned_arena import PinnedArena
 from kvmesh.demo.children import Children
 from kvmesh.engines.vllm.worker.gpu_check import CopyPair, Shape, wrong_bytes
 from kvmesh.transport.errors import KVMeshError
-from kvmesh.transport.limits import GIB
+from kvmesh.units import GIB
 from kvmesh.version import __version__
 
 SHAPE = Shape("70B, tensor-parallel 8", 80, 1, 512)

@@ -7,7 +7,7 @@ from typing import Final
 from kvmesh.limits import ARENA_BYTES_DEFAULT
 from kvmesh.node.host import gpu_memory_bytes
 from kvmesh.node.memory import host_memory_now, huge_pages_now
-from kvmesh.transport.limits import GIB, MIB
+from kvmesh.units import GIB, MIB
 from kvmesh.wording import size_text
 
 PER_GPU_BYTE: Final = 1.6

@@ -41,7 +41,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from kvmesh.client.gpu_budget import EngineBudget
-from kvmesh.transport.limits import GIB
+from kvmesh.units import GIB
 
 MARGIN_BYTES_MIN: Final = GIB
 MARGIN_SHARE: Final = 0.75

@@ -18,7 +18,7 @@ from pathlib import Path
 import xxhash
 
 from kvmesh.transport import _hashed_buffer, _sending
-from kvmesh.transport.limits import KIB, MIB
+from kvmesh.units import KIB, MIB
 
 from .choices import Case, Choices
 

@@ -9,7 +9,7 @@ import torch
 
 from kvmesh.client import host_regions, registration
 from kvmesh.engines.vllm import internals
-from kvmesh.transport.limits import GIB, MIB
+from kvmesh.units import GIB, MIB
 
 pytestmark = pytest.mark.slow  # measures the GPU's memory a thousand times
 

@@ -18,7 +18,7 @@ from kvmesh.protocol.prompt_tags import VLLM_HEADER
 from kvmesh.queries import health_poll
 from kvmesh.router.engine_state import FAILURES_MAX
 from kvmesh.routing.engine_loads import ProcessId
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from kvmesh.web.overview import Overview
 from tests.mesh.router.site import SPACE, Site, put
 from tests.support.ports import free_port

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from kvmesh.prompts.upload import upload_of
 from kvmesh.router.decoded_memory import DecodedMemory
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.mesh.router.front_door import CHAT, COMPLETIONS, RawEngine, chat, run
 from tests.support.waiting import wait_until_async
 

@@ -12,7 +12,7 @@ from kvmesh.router import documents
 from kvmesh.router.documents import DocumentOrders
 from kvmesh.router.model_name import model_outside_json
 from kvmesh.router.request_body import RequestBody
-from kvmesh.transport.limits import MIB
+from kvmesh.units import MIB
 from tests.mesh.router.front_door import CHAT, COMPLETIONS, RawEngine, chat, run
 
 pytestmark = pytest.mark.long

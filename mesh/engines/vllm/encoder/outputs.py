@@ -29,7 +29,7 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
 from kvmesh.keys.namespace import Namespace, TensorSpec, salted
 from kvmesh.transport.errors import KVMeshError, TensorError
-from kvmesh.transport.limits import GIB
+from kvmesh.units import GIB
 
 OUTPUT_DEADLINE_S: Final = 1.0
 OUTPUT_GRACE_S: Final = 0.25

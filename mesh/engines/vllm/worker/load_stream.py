@@ -32,7 +32,8 @@ from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.protocol.reasons import Reason
 from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import KVMeshError
-from kvmesh.transport.limits import DEADLINE_MAX_S, MIB
+from kvmesh.transport.limits import DEADLINE_MAX_S
+from kvmesh.units import MIB
 
 ENGINE_LOAD_THREADS: Final = 4
 """The number of loads that one worker streams concurrently; additional loads share these threads round-robin. A second
