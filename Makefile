@@ -243,8 +243,8 @@ endif
 
 # The two Hypothesis searches get a separate run: among other tests, xdist gives both to the same worker.
 test-model: $(MADE)/dev $(MADE)/package ## purge, drain and restarts against a model
-	@$(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py -k "not random_operations" $(ARGS)
-	@$(BIN)/python -m pytest --long-form -v -n 2 tests/mesh/tiers/test_cluster_model.py \
+	@$(BIN)/python -m pytest -q -n 2 tests/mesh/agent/tiers/test_cluster_model.py -k "not random_operations" $(ARGS)
+	@$(BIN)/python -m pytest --long-form -v -n 2 tests/mesh/agent/tiers/test_cluster_model.py \
 		-k random_operations $(ARGS)
 	@$(BIN)/python -m pytest --long-form -q -n 2 tests/days/test_purged_traffic.py $(ARGS)
 

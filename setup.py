@@ -54,7 +54,7 @@ setup(
     + packages("transport", "kvmesh.transport")
     + packages("discovery", "kvmesh.discovery"),
     package_dir={"kvmesh": "mesh", "kvmesh.transport": "transport", "kvmesh.discovery": "discovery"},
-    package_data={"kvmesh": ["py.typed"], "kvmesh.web": ["page/*"]},
+    package_data={"kvmesh": ["py.typed"], "kvmesh.node.web": ["page/*"]},
     cmdclass={"build_py": CleanBuild},
     # Optional: where there is no C compiler, the same is done in Python (transport/hashed_buffer.py, sender.py).
     ext_modules=[

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from kvmesh.transport.errors import ProtocolError
+from kvmesh.base.errors import ProtocolError
 
 _HEAD: Final = struct.Struct("<16sQQQQ")
 HEAD_BYTES: Final = _HEAD.size

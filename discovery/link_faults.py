@@ -6,11 +6,11 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
+from kvmesh.base.bounded import BoundedDict
 from kvmesh.discovery.gossip.swim.probes import UdpBlocked
 from kvmesh.discovery.gossip.swim.push_pull import JoinFailed
 from kvmesh.discovery.limits import FALLBACK_WINDOW_S
 from kvmesh.discovery.membership import Member, MemberJoined, MemberState
-from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import PEERS_MAX
 
 FAILING_S: Final = 2.0

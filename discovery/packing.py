@@ -20,8 +20,8 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 import numpy as np
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES, SNAPSHOT_PAGE_ENTRIES_MAX
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import CHUNK_BYTES_MAX, KEY_BYTES
 
 TIERS: Final = ("gpu", "ram", "disk")

@@ -14,14 +14,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from kvmesh.client.cluster import ClusterClient
-    from kvmesh.client.cluster_search import connect_cluster
-    from kvmesh.client.hit import Hit
-    from kvmesh.client.mesh import Mesh, connect
-    from kvmesh.client.results import Lookup, PutResult
-    from kvmesh.keys.namespace import Namespace, TensorSpec
-    from kvmesh.keys.parts import Part
-    from kvmesh.transport.errors import (
+    from kvmesh.base.errors import (
         AgentUnavailableError,
         CallerError,
         ChunkTooLargeError,
@@ -38,7 +31,14 @@ if TYPE_CHECKING:
         UnsupportedModelError,
         VersionMismatchError,
     )
-    from kvmesh.version import __version__ as __version__
+    from kvmesh.base.version import __version__ as __version__
+    from kvmesh.client.cluster import ClusterClient
+    from kvmesh.client.cluster_search import connect_cluster
+    from kvmesh.client.hit import Hit
+    from kvmesh.client.mesh import Mesh, connect
+    from kvmesh.client.results import Lookup, PutResult
+    from kvmesh.keys.namespace import Namespace, TensorSpec
+    from kvmesh.keys.parts import Part
 
 _HOMES = {
     "kvmesh.client.mesh": ("Mesh", "connect"),
@@ -48,8 +48,8 @@ _HOMES = {
     "kvmesh.client.hit": ("Hit",),
     "kvmesh.keys.namespace": ("Namespace", "TensorSpec"),
     "kvmesh.keys.parts": ("Part",),
-    "kvmesh.version": ("__version__",),
-    "kvmesh.transport.errors": (
+    "kvmesh.base.version": ("__version__",),
+    "kvmesh.base.errors": (
         "AgentUnavailableError", "CallerError", "ChunkTooLargeError", "CorruptChunkError", "KVMeshError", "LeaseError",
         "NamespaceError", "PeerError", "ProtocolError", "SettingsError", "TensorError", "UncheckedModelError",
         "UnreachableError", "UnsupportedModelError", "VersionMismatchError",

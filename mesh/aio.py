@@ -19,12 +19,12 @@ from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from kvmesh.base.limits import AGENT_HELLO_TIMEOUT_S, CLIENT_CONNECTIONS_MAX, GET_DEADLINE_DEFAULT_S, LEASE_S_DEFAULT
 from kvmesh.client import mesh as client
 from kvmesh.client.arguments import check_terms
 from kvmesh.client.hit import Hit
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
-from kvmesh.limits import AGENT_HELLO_TIMEOUT_S, CLIENT_CONNECTIONS_MAX, GET_DEADLINE_DEFAULT_S, LEASE_S_DEFAULT
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -139,8 +139,8 @@ def _no_agent_of_the_user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     folder = tmp_path_factory.mktemp("run")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_RUNTIME_DIR", str(folder))
-        patch.setattr("kvmesh.settings.USER_RUNTIME_DIRS", folder)
-        patch.setattr("kvmesh.settings.TEMPORARY_DIR", folder)
+        patch.setattr("kvmesh.config.settings.USER_RUNTIME_DIRS", folder)
+        patch.setattr("kvmesh.config.settings.TEMPORARY_DIR", folder)
         yield
 
 
@@ -174,4 +174,4 @@ def _no_log_of_another_test() -> Iterator[None]:
 @pytest.fixture
 def without_free_space(monkeypatch):
     """Disks take only what the admission policy selects, as full ones do."""
-    monkeypatch.setattr("kvmesh.disk.offloader.Offloader.add_spare", lambda *_: None)
+    monkeypatch.setattr("kvmesh.agent.disk.offloader.Offloader.add_spare", lambda *_: None)

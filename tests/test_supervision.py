@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from kvmesh.base import supervisor
+from kvmesh.config.settings import RouterSettings
+from kvmesh.node.web.metrics import exposition_text
 from kvmesh.router.process import open_router
-from kvmesh.settings import RouterSettings
-from kvmesh.transport import open_zmq, supervisor
-from kvmesh.web.metrics import exposition_text
+from kvmesh.transport import open_zmq
 from tests.mesh.conftest import agents
 from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.support.waiting import wait_until, wait_until_async
@@ -24,32 +25,43 @@ ROOT = Path(__file__).parents[1]
 UNSUPERVISED = {
     "transport/zmq/bulk_thread.py _run": "it cannot restart, and fails /healthz",
     "transport/zmq/sender.py _run": "the same",
-    "mesh/disk/eraser.py _run": "it ends with its queue, and starts with the next item",
-    "mesh/disk/offloader.py _work": "the same",
-    "mesh/store/arena_eraser.py _run": "the same",
-    "mesh/store/inspector.py _run": "the same",
-    "mesh/provenance/fact_log.py _save": "the same",
+    "mesh/agent/disk/eraser.py _run": "it ends with its queue, and starts with the next item",
+    "mesh/agent/disk/offloader.py _work": "the same",
+    "mesh/agent/store/arena_eraser.py _run": "the same",
+    "mesh/agent/store/inspector.py _run": "the same",
+    "mesh/node/purges/fact_log.py _save": "the same",
     "discovery/gossip/network/network.py _write": "the same",
-    "mesh/fetch/driver.py _watch": "it ends with its fetch, which has a deadline",
-    "mesh/migration/sender/drain_peers.py _watch": "it ends with its drain, and the next offer starts it again",
-    "mesh/purge/replication.py _send": "it ends with the log, and the next round starts it again",
-    "mesh/purge/coordinator.py run": "it ends with its purge, whose client gets the error",
-    "mesh/node/agent_process.py wait": "it only has the name of a method with a loop",
+    "mesh/agent/fetch/driver.py _watch": "it ends with its fetch, which has a deadline",
+    "mesh/agent/migration/sender/drain_peers.py _watch": "it ends with its drain, and the next offer starts it again",
+    "mesh/node/purges/replication.py _send": "it ends with the log, and the next round starts it again",
+    "mesh/node/purges/coordinator.py run": "it ends with its purge, whose client gets the error",
+    "mesh/agent/process.py wait": "it only has the name of a method with a loop",
     "transport/route_table.py close": "the same",
-    "mesh/purge/replication.py wait": "the same",
-    "mesh/purge/replication.py wait_for": "the same",
+    "mesh/node/purges/replication.py wait": "the same",
+    "mesh/node/purges/replication.py wait_for": "the same",
 }
 """Tasks and threads with a ``while`` loop that start without the supervisor."""
 TASKS = (
-    "node.agent:Agent.sweep", "kv_events.gpu_events:EngineEvents.run", "purge.replication:LogReplication.run",
-    "purge.purger:NodePurger.apply", "purge.purger:NodePurger.erase",
-    "migration.receiver.adopted_terms:AdoptedTerms.release_pins", "migration.sender.spill:Spiller.run",
-    "sessions.listener:Listener._accept", "sessions.listener:Listener._watch_path",
-    "web.overview:Overview.record_history", "router.process:RouterTasks._follow", "router.pool:EnginePool.watch",
-    "router.pool:EnginePool.watch_sleep", "disk.threads:DiskThreads._work", "client.leases:LeaseRenewer._run",
-    "client:watch._run", "engines.vllm.scheduler.reports:Reporter._run",
-    "engines.vllm.scheduler.lookups:LookupClient._run", "router.trace_file:TraceFile._run",
-)  # fmt: skip
+    "agent.agent:Agent.sweep",
+    "agent.kv_events.gpu_events:EngineEvents.run",
+    "node.purges.replication:LogReplication.run",
+    "agent.purge.purger:NodePurger.apply",
+    "agent.purge.purger:NodePurger.erase",
+    "agent.migration.receiver.adopted_terms:AdoptedTerms.release_pins",
+    "agent.migration.sender.spill:Spiller.run",
+    "agent.sessions.listener:Listener._accept",
+    "agent.sessions.listener:Listener._watch_path",
+    "node.web.overview:Overview.record_history",
+    "router.process:RouterTasks._follow",
+    "router.engines.pool:EnginePool.watch",
+    "router.engines.pool:EnginePool.watch_sleep",
+    "agent.disk.threads:DiskThreads._work",
+    "client.leases:LeaseRenewer._run",
+    "client:watch._run",
+    "engines.vllm.scheduler.reports:Reporter._run",
+    "engines.vllm.scheduler.lookup.lookups:LookupClient._run",
+    "router.trace_file:TraceFile._run",
+)
 
 
 def bare_loops(sources):

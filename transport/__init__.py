@@ -1,7 +1,7 @@
 """The data plane: transfers chunks between nodes over TCP, shared memory or RDMA.
 
 This package imports no other kvmesh package; `discovery` and `mesh` import it. Its exports load lazily, because
-everything imports `kvmesh.transport.errors` and `limits`. That includes ``kvmesh --help``, which needs neither zmq nor
+everything imports `kvmesh.base.errors` and `limits`. That includes ``kvmesh --help``, which needs neither zmq nor
 numpy nor asyncio.
 """
 

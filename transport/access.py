@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, Protocol
 
-from kvmesh.transport.errors import SettingsError
+from kvmesh.base.errors import SettingsError
 
 KEY_BYTES: Final = 32
 KEYS_DERIVED_MAX: Final = 64

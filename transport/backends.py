@@ -25,9 +25,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from kvmesh.base.errors import PeerError, SettingsError, UnreachableError
+from kvmesh.base.units import MIB
 from kvmesh.transport.access import Access, is_loopback
 from kvmesh.transport.counters import Counters, total
-from kvmesh.transport.errors import PeerError, SettingsError, UnreachableError
 from kvmesh.transport.interface import (
     CallHandler,
     CancelRead,
@@ -58,7 +59,6 @@ from kvmesh.transport.route_table import FALLBACK_BACKEND, RouteTable
 from kvmesh.transport.shm.shm_backend import ShmBackend
 from kvmesh.transport.zmq.lanes import lane_count
 from kvmesh.transport.zmq.transport import ZmqTransport, open_zmq
-from kvmesh.units import MIB
 
 if TYPE_CHECKING:
     from kvmesh.transport.nixl.nixl_backend import NixlBackend

@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from kvmesh.transport.errors import ProtocolError
+from kvmesh.base.errors import ProtocolError
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION, MESSAGE_BYTES_MAX
 
 T = TypeVar("T")

@@ -44,6 +44,7 @@ from typing import Annotated, Any, Final, TypeAlias, TypeVar
 import msgspec
 import numpy as np
 
+from kvmesh.base.units import KIB
 from kvmesh.transport.interface import Outcome, Slice, Want
 from kvmesh.transport.limits import (
     CHAIN_CHUNKS_MAX,
@@ -61,7 +62,6 @@ from kvmesh.transport.limits import (
     SLICE_RUNS_MAX,
     SLICES_PER_READ_MAX,
 )
-from kvmesh.units import KIB
 
 SERVED_READ_LEASE_S_MAX: Final = DEADLINE_MAX_S + 1.0
 """The longest time that a reader may ask a holder to keep a read open: the longest deadline, plus a second."""

@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol
 import numpy as np
 import xxhash
 
-from kvmesh.units import MIB
+from kvmesh.base.units import MIB
 
 STEP_BYTES: Final = MIB // 2
 

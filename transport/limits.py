@@ -1,13 +1,13 @@
 """Limits that are shared within the transport, or with `discovery` and `mesh`.
 
-A limit that one module uses is defined in that module. `kvmesh.discovery.limits` and `kvmesh.limits` have the limits
-that are shared only within their packages. Reaching a limit is an ordinary, counted error, never a crash or an endless
-wait. This module imports nothing.
+A limit that one module uses is defined in that module. `kvmesh.discovery.limits` and `kvmesh.base.limits` have the
+limits that are shared only within their packages. Reaching a limit is an ordinary, counted error, never a crash or an
+endless wait. This module imports nothing.
 """
 
 from typing import Final
 
-from kvmesh.units import GIB, KIB, MIB
+from kvmesh.base.units import GIB, KIB, MIB
 
 # --- versions ------------------------------------------------------------------------------------------------------
 MESH_PROTOCOL_VERSION: Final = 4

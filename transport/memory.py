@@ -23,9 +23,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from kvmesh.base.errors import KVMeshError, ProtocolError, SettingsError, UnreachableError
+from kvmesh.base.tasks import spawn
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.counters import Counters, total
-from kvmesh.transport.errors import KVMeshError, ProtocolError, SettingsError, UnreachableError
 from kvmesh.transport.interface import (
     CallHandler,
     CancelRead,
@@ -43,7 +44,6 @@ from kvmesh.transport.limits import CALLS_SERVED_MAX, FRAME_BYTES_DEFAULT, MESSA
 from kvmesh.transport.loans import bring, lend, suspect
 from kvmesh.transport.read_iterator import check_wants, iterated
 from kvmesh.transport.slices import extract_slice
-from kvmesh.transport.tasks import spawn
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ off a node. A policy that is set on a mapping of a memfd holds for every process
 The default seccomp profiles of containers refuse all policies, which leaves the choice of the CPU.
 
 Keeps no state, and may be called on any thread. A call that the kernel refuses has no effect. Does not know how much
-memory a node has: `kvmesh.node.placement` decides what is bound.
+memory a node has: `kvmesh.agent.placement` decides what is bound.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from kvmesh.transport import syscalls
-from kvmesh.units import MIB
+from kvmesh.base import syscalls
+from kvmesh.base.units import MIB
 
 NODES = Path("/sys/devices/system/node")
 OWN_STATUS = Path("/proc/self/status")

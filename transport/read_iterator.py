@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 
-from kvmesh.transport.errors import CallerError
+from kvmesh.base.errors import CallerError
 from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEnded, Reading, Slice, Transport, Want
 from kvmesh.transport.limits import (
     CHAIN_CHUNKS_MAX,

@@ -19,13 +19,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvmesh.transport.errors import PeerError, ProtocolError
+from kvmesh.base.errors import PeerError, ProtocolError
+from kvmesh.base.tasks import spawn
 from kvmesh.transport.interface import Landing, Outcome
 from kvmesh.transport.limits import CALL_TIMEOUT_S, INSTANCE_BYTES, LINK_IDLE_S
 from kvmesh.transport.onesided.contract import OneSidedBackend, RemoteArena
 from kvmesh.transport.onesided.messages import OfferRequest, Offers, decode_answer, encode_request
 from kvmesh.transport.onesided.reader import ArenaLink, ReadContext
-from kvmesh.transport.tasks import spawn
 
 OFFERS_KEPT_MAX: Final = 1024
 """The most peers whose backend offers are cached. Beyond this number, the least recently used peer is evicted."""

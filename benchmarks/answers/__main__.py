@@ -3,7 +3,8 @@
     python -m benchmarks.answers [--first-seed N] [--documents N] [--json]
 
 It downloads the model and its base model, 270 MB each, and takes some minutes of one core for each document. The limits
-in `kvmesh.answers.verdict` were chosen on seeds below 100. After changing them, count on seeds that you have not seen.
+in `kvmesh.tools.answers.verdict` were chosen on seeds below 100. After changing them, count on seeds that you have not
+seen.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from pathlib import Path
 from huggingface_hub import snapshot_download
 
 from benchmarks.answers.calibration import Checkpoints, Outcome, outcomes_of
-from kvmesh.answers.verdict import NOISE_MIN
-from kvmesh.demo.model import REPOSITORY, cache_folder
+from kvmesh.tools.answers.verdict import NOISE_MIN
+from kvmesh.tools.demo.model import REPOSITORY, cache_folder
 
 
 def table(outcomes: Sequence[Outcome]) -> Iterator[str]:

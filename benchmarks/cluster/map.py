@@ -17,6 +17,8 @@ from statistics import median
 
 from benchmarks.support.cores import READING, SERVING, on
 from benchmarks.support.figures import Call, Figure, Prepared, in_turns, main, timed
+from kvmesh.agent.journal_writer import JournalWriter
+from kvmesh.agent.store.chunk import Chunk
 from kvmesh.discovery import Discovery, Journal
 from kvmesh.discovery.events import Action, CallAnswered, CallFollowedNode
 from kvmesh.discovery.journal.follower import Follower
@@ -25,12 +27,10 @@ from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
 from kvmesh.discovery.membership import HeadReceived
 from kvmesh.discovery.messages import Entries, EntriesRequest, Identity, JournalRequest, decode_answer
-from kvmesh.node.journal_writer import JournalWriter
+from kvmesh.node.views.cluster_views import ClusterViews
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.queries.table import Access, QueryTable
-from kvmesh.queries.cluster_views import ClusterViews
-from kvmesh.store.chunk import Chunk
 from kvmesh.transport import Transport, codec, open_zmq
 
 NODES = 64

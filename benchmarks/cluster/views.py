@@ -25,7 +25,7 @@ import kvmesh
 from benchmarks.support.agents import chunks, node_flags, range_of, space
 from benchmarks.support.figures import Figure, Prepared, in_turns, main
 from kvmesh.keys import descriptions
-from kvmesh.web.overview import FRESH_S
+from kvmesh.node.web.overview import FRESH_S
 
 NODES: Final = 50
 ENTRIES: Final = 100_000

@@ -20,9 +20,9 @@ import kvmesh
 from benchmarks.support.agents import ZMQ_ONLY, agents, range_of, wait_until_known
 from benchmarks.support.figures import Figure, Prepared, Skip, main, samples
 from benchmarks.support.throttled_link import throttled
-from kvmesh.demo.model import NAME, download_model
-from kvmesh.fetch.price import crossover_tokens
-from kvmesh.transport.errors import SettingsError
+from kvmesh.base.errors import SettingsError
+from kvmesh.cost.price import crossover_tokens
+from kvmesh.tools.demo.model import NAME, download_model
 from tests.support.ports import free_port
 
 CHUNK_TOKENS = 256

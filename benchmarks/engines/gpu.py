@@ -28,7 +28,7 @@ import torch
 from benchmarks.engines.crossover import model_folder
 from benchmarks.support.agents import agents
 from benchmarks.support.figures import Call, Figure, Prepared, Skip, in_turns, main, rated, skipped, timed
-from kvmesh.client import cuda
+from kvmesh.client.gpu import cuda
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.vllm.worker.gpu_check import ORDERS, BareWorker, CopyPair, Shape, wrong_bytes
 from tests.support import gpu_counts, late_gpu

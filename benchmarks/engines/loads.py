@@ -28,14 +28,14 @@ from benchmarks.engines import null_gpu
 from benchmarks.engines.null_gpu import Layers
 from benchmarks.support.agents import agents
 from benchmarks.support.figures import Call, Figure, Section, main
+from kvmesh.base.units import MIB
 from kvmesh.client import checksums
 from kvmesh.client.mesh import Mesh
+from kvmesh.cost.load_choice import PAGES_PER_CALL
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.sglang.memory import HostPages
 from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
 from kvmesh.engines.vllm.worker.load_stream import PIECE_BYTES_MAX, PIECE_CHUNKS_MAX
-from kvmesh.fetch.load_choice import PAGES_PER_CALL
-from kvmesh.units import MIB
 
 TITLE = "loads: what local loads and saves cost an engine"
 THREADS = 8

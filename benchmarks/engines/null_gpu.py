@@ -19,6 +19,7 @@ from unittest import mock
 import torch
 
 import kvmesh
+from kvmesh.base.units import GIB
 from kvmesh.engines.link import AgentLink, OpenLoad
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, LoadSource, SaveJob, StepPlan
 from kvmesh.engines.vllm.worker import paged_cache
@@ -26,7 +27,6 @@ from kvmesh.engines.vllm.worker.gpu_blocks import GpuBlocks
 from kvmesh.engines.vllm.worker.load_stream import LoadStream
 from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
-from kvmesh.units import GIB
 
 BUS_BYTES_PER_S = 25e9
 DEADLINE_S = 60

@@ -14,10 +14,10 @@ from unittest import mock
 
 import msgspec
 
+from kvmesh.agent.store import order
 from kvmesh.cli import main as kvmesh
-from kvmesh.cli.traces import read_trace
-from kvmesh.replay.model import TracedRequest
-from kvmesh.store import order
+from kvmesh.cli.inputs.traces import read_trace
+from kvmesh.tools.replay.model import TracedRequest
 
 Result = dict[str, Any]
 """The output of ``kvmesh replay --json``."""

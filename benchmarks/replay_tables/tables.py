@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from benchmarks.replay_tables.replays import Replays, Result
 from benchmarks.storage.eviction import SegmentedLruOrder
-from kvmesh.replay.defaults import PREFILL_TOKENS_PER_S
+from kvmesh.tools.replay.defaults import PREFILL_TOKENS_PER_S
 
 Rows = Iterator[list[str]]
 

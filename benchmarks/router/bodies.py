@@ -26,20 +26,20 @@ from aiohttp import web
 
 from benchmarks.support.agents import space
 from benchmarks.support.figures import Figure, main
+from kvmesh.base.units import MIB
+from kvmesh.config.settings import RouterSettings
 from kvmesh.discovery import ClusterMap
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.node.process import GC_THRESHOLDS
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, RESPONSES
 from kvmesh.prompts.generate import GENERATE
 from kvmesh.prompts.json_shape import BYTES_MAX, CONTAINERS_MAX, TOKEN_IDS_MAX, VALUES_MAX
 from kvmesh.prompts.upload import upload_of
-from kvmesh.router.connections import open_session
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.server import Proxy
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.settings import RouterSettings
-from kvmesh.units import MIB
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.http.connections import open_session
+from kvmesh.router.proxy.server import Proxy
 
 TITLE: Final = "bodies: the router's CPU time and memory for one request"
 USUAL_TURNS: Final = 100

@@ -26,7 +26,7 @@ import psutil  # type: ignore[import-untyped]
 import kvmesh
 from benchmarks.support.agents import agents, node_flags
 from benchmarks.support.figures import Figure, Section, Skip, main
-from kvmesh.units import MIB
+from kvmesh.base.units import MIB
 from tests.support.ports import free_port
 
 TITLE: Final = "conversations: turns of 100,000 tokens through kvmesh router, to engines that respond at once"

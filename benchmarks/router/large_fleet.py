@@ -27,18 +27,18 @@ from benchmarks.router.stub_engine import PIECE, STREAM, whole_response
 from benchmarks.support import stall_probe
 from benchmarks.support.agents import agents
 from benchmarks.support.figures import Figure, Section
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
+from kvmesh.config.settings import RouterSettings
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.prompt import InferenceRequest
+from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.router.engine import Attempt
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.server import Proxy
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.settings import RouterSettings
+from kvmesh.router.engines.engine import Attempt
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.proxy.server import Proxy
 
 ENGINES: Final = 512
 SPACE: Final = SPACES[0]

@@ -30,7 +30,7 @@ from benchmarks.router.stub_engine import END
 from benchmarks.support.agents import Agent, agents, node_flags, space
 from benchmarks.support.figures import Figure, Skip, main, percentile
 from benchmarks.transfer.wire_baselines import FOLDER
-from kvmesh.units import MIB
+from kvmesh.base.units import MIB
 from tests.support.ports import free_port
 
 TITLE: Final = "router: requests through kvmesh router and through nginx, to an engine that responds at once"

@@ -17,12 +17,12 @@ from random import Random
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from kvmesh.cli import traces
-from kvmesh.replay import defaults
-from kvmesh.replay.baselines import POLICIES
-from kvmesh.replay.model import Machine, TracedRequest
-from kvmesh.replay.replay import Replay, unbounded
-from kvmesh.routing.parameters import DEFAULT, RoutingParameters
+from kvmesh.cli.inputs import traces
+from kvmesh.node.scoring.parameters import DEFAULT, RoutingParameters
+from kvmesh.tools.replay import defaults
+from kvmesh.tools.replay.baselines import POLICIES
+from kvmesh.tools.replay.model import Machine, TracedRequest
+from kvmesh.tools.replay.replay import Replay, unbounded
 
 REQUESTS: Final = 3000
 TOKEN_BYTES: Final = 327_680

@@ -30,7 +30,7 @@ from benchmarks.serving.systems import Installation
 from benchmarks.serving.testbed import Pace, Testbed
 from benchmarks.serving.workloads import WORKLOADS
 from benchmarks.support.figures import machine
-from kvmesh.demo.model import cache_folder
+from kvmesh.tools.demo.model import cache_folder
 
 ENGINES_MAX = 64
 

@@ -25,11 +25,11 @@ from benchmarks.serving.series import read_series
 from benchmarks.serving.systems import DEAD_TURN_TOKENS
 from benchmarks.serving.testbed import REFERENCE_LINK_BITS_PER_S, REFERENCE_TOKEN_BYTES, Pace, Profile, Testbed
 from benchmarks.serving.workloads import WORKLOADS
-from kvmesh.replay.baselines import POLICIES
-from kvmesh.replay.cluster import SimulatedMesh
-from kvmesh.replay.comparison import Comparison, summary
-from kvmesh.replay.model import Gpus, Job, Machine, TracedRequest
-from kvmesh.routing.score import Cost
+from kvmesh.node.scoring.score import Cost
+from kvmesh.tools.replay.baselines import POLICIES
+from kvmesh.tools.replay.cluster import SimulatedMesh
+from kvmesh.tools.replay.comparison import Comparison, summary
+from kvmesh.tools.replay.model import Gpus, Job, Machine, TracedRequest
 
 TESTBED: Final = Testbed(4, Pace())
 CHECKED_WORKLOADS: Final = ("agents", "agents-tight")

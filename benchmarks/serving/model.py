@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from kvmesh.demo.model import REPOSITORY, cache_folder
+from kvmesh.tools.demo.model import REPOSITORY, cache_folder
 
 LONG_CONTEXT_TOKENS = 196_608
 

@@ -14,10 +14,10 @@ from random import Random
 import msgspec
 
 from benchmarks.serving.agents import ID_TOKENS, WINDOW_S, Window
-from kvmesh.cli.agent_sessions import SessionReader, is_session
-from kvmesh.cli.request_files import files_in, items_in
+from kvmesh.cli.inputs.agent_sessions import SessionReader, is_session
+from kvmesh.cli.inputs.request_files import files_in, items_in
 from kvmesh.prompts.trace_format import TraceLine
-from kvmesh.replay.model import TracedRequest
+from kvmesh.tools.replay.model import TracedRequest
 
 SUBAGENT_SHARE = 0.43
 """Of the 98,827 requests of AgentX, by the card of the dataset ``semianalysisai/cc-traces-weka-062126``."""

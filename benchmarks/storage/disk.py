@@ -25,7 +25,7 @@ import kvmesh
 from benchmarks.support.agents import Agent, agents, chunks, space
 from benchmarks.support.figures import Figure, Skip, main
 from benchmarks.transfer.wire_bulk import MIB, size_words
-from kvmesh.disk.record import HEAD, Record, pack
+from kvmesh.agent.disk.record import HEAD, Record, pack
 
 TITLE = "disk: KV cache offloading to disk"
 TOTAL = 256 * MIB

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from kvmesh.store.chunk import Chunk
+from kvmesh.agent.store.chunk import Chunk
 
 PROTECTED_SHARE: Final = 0.8
 

@@ -19,8 +19,8 @@ from typing import Final
 from benchmarks.support import stall_probe
 from benchmarks.support.agents import ZMQ_ONLY, Agent, agents, range_of, space
 from benchmarks.support.figures import Figure, main
-from kvmesh.disk.record import Record, pack
-from kvmesh.disk.volume import Volume
+from kvmesh.agent.disk.record import Record, pack
+from kvmesh.agent.disk.volume import Volume
 from kvmesh.keys.label_sets import label_set, pack_labels
 from kvmesh.transport.checksum import checksum
 

@@ -18,7 +18,7 @@ import kvmesh
 from benchmarks.support.agents import ZMQ_ONLY, Agent, agents, range_of, space, wait_until_known
 from benchmarks.support.figures import Figure
 from benchmarks.support.gil_meter import Cost, GilMeter, median
-from kvmesh.units import KIB, MIB
+from kvmesh.base.units import KIB, MIB
 
 TOTAL_BYTES = 480 * MIB
 CHUNKS_MAX = 256

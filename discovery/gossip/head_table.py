@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.head import HEAD_BYTES, Head, node_id
-from kvmesh.transport.errors import ProtocolError
 
 
 class HeadTable:

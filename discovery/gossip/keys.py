@@ -27,14 +27,14 @@ from typing import Annotated, Final, Literal, get_args
 
 import msgspec
 
+from kvmesh.base.bounded import BoundedDict
+from kvmesh.base.errors import ProtocolError, SettingsError
 from kvmesh.discovery.events import NEVER, Action, Notify
 from kvmesh.discovery.gossip.swim.events import SendUserMessage
 from kvmesh.discovery.gossip.wire.keyring import FINGERPRINT_BYTES, Keyring, ReadOnlyKeyFileError, key_fingerprint
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 from kvmesh.discovery.limits import KEYS_PER_RING_MAX, KEYS_ROUND_S, NAME_BYTES_MAX
-from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.codec import Decoder, WireMessage, encode
-from kvmesh.transport.errors import ProtocolError, SettingsError
 
 KEYS_REMEMBERED_MAX: Final = 1024
 """How many request ids are remembered to detect replays."""

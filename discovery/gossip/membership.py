@@ -20,6 +20,7 @@ from functools import lru_cache
 from random import Random
 from typing import Final
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.events import (
     NEVER,
     Action,
@@ -60,7 +61,6 @@ from kvmesh.discovery.membership import (
     MemberState,
 )
 from kvmesh.discovery.messages import Identity
-from kvmesh.transport.errors import ProtocolError
 
 HEAD_INTERVAL_S: Final = 1.0
 """The minimum time between a node's broadcasts of its journal digest. Peers poll the journal itself for changes; a

@@ -27,10 +27,10 @@ from typing import Any, Final, get_args
 
 import msgpack
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.gossip.wire.values import pack
 from kvmesh.discovery.limits import META_CHARS_MAX, META_ITEMS_MAX, NODE_META_BYTES_MAX
 from kvmesh.discovery.messages import Role
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 
 PUBLIC_KEY_BYTES: Final = 32

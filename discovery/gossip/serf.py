@@ -20,12 +20,12 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from kvmesh.base.bounded import BoundedDict
+from kvmesh.base.errors import ProtocolError
+from kvmesh.base.units import MIB
 from kvmesh.discovery.gossip.wire.values import pack
 from kvmesh.discovery.limits import NAME_BYTES_MAX
-from kvmesh.transport.bounded import BoundedDict
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import PEERS_MAX
-from kvmesh.units import MIB
 
 SERF_STATE_BYTES_MAX: Final = 1 * MIB
 """The limit on the application state in one push/pull, kvmesh's or Serf's: about 20,000 journal digests."""

@@ -10,11 +10,11 @@ import operator
 from collections import defaultdict
 from collections.abc import Iterable
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.journal.map import JournalReplica
 from kvmesh.discovery.journal.snapshot import Snapshot
 from kvmesh.discovery.messages import Entries
 from kvmesh.discovery.packing import ADMIT, DESCRIBE, EVICT, EntryHeader, unpack
-from kvmesh.transport.errors import ProtocolError
 
 _ENTRY_KINDS = frozenset({ADMIT, EVICT, DESCRIBE})
 

@@ -16,6 +16,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from kvmesh.base.errors import ProtocolError
+from kvmesh.base.units import MIB
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.tally import Record
 from kvmesh.discovery.limits import SNAPSHOT_PAGE_ENTRIES_MAX, SPACES_MAX
@@ -33,9 +35,7 @@ from kvmesh.discovery.messages import (
     Stale,
 )
 from kvmesh.discovery.packing import DESCRIBE, HELD, NO_ENTRIES, Entry, EntryHeader, pack
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import KEY_BYTES
-from kvmesh.units import MIB
 
 SNAPSHOTS_AT_ONCE_MAX: Final = 8
 """The maximum number of peers that may download this node's snapshot concurrently."""

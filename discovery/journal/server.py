@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.alarms import Alarms
 from kvmesh.discovery.events import NEVER, Action, Refuse, Reply
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import LONG_POLL_S, SLOW_POLL_S
 from kvmesh.discovery.messages import Answer, Entries, EntriesRequest, JournalRequest, SlowEntriesRequest
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import CALLS_SERVED_MAX, KEY_BYTES
 
 LONG_POLLS_MAX: Final = CALLS_SERVED_MAX // 2

@@ -14,13 +14,13 @@ import bisect
 from collections.abc import Iterable
 from itertools import pairwise
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.journal.journal import DescriptionTable
 from kvmesh.discovery.journal.map import JournalReplica
 from kvmesh.discovery.journal.tally import Record
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.discovery.messages import Descriptions, SnapshotPage
 from kvmesh.discovery.packing import HELD, unpack
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import KEY_BYTES
 
 _LAST_KEY = b"\xff" * KEY_BYTES

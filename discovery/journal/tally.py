@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from operator import add
 from typing import Final, NamedTuple, Self
 
+from kvmesh.base.ranking import Ranking
 from kvmesh.discovery.packing import TIERS
-from kvmesh.discovery.ranking import Ranking
 
 Counts = tuple[int, ...]
 """A flat tuple of (chunks, bytes) overall, followed by (chunks, bytes) for each tier. It is a plain tuple so that the

@@ -13,12 +13,12 @@ from kvmesh.cli.cache_map import map_
 from kvmesh.cli.check import check
 from kvmesh.cli.drain import drain
 from kvmesh.cli.explain import explain, inspect
+from kvmesh.cli.flags.options import with_flag_groups
+from kvmesh.cli.flags.units import accept_units
 from kvmesh.cli.launch.init import init
 from kvmesh.cli.launch.run import RUN_FLAGS_SHOWN, run, stop
-from kvmesh.cli.options import with_flag_groups
 from kvmesh.cli.purge import purge
 from kvmesh.cli.top import top
-from kvmesh.cli.units import accept_units
 from kvmesh.cli.warm import warm
 
 COMMAND_GROUPS = {
@@ -84,7 +84,7 @@ class GroupedCommands(TyperGroup):
 
 def _version(wanted: bool) -> None:
     if wanted:
-        from kvmesh.version import __version__
+        from kvmesh.base.version import __version__
 
         typer.echo(f"kvmesh {__version__}")
         raise typer.Exit

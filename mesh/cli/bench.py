@@ -1,6 +1,6 @@
 """``kvmesh bench crossover``: the prefix length above which fetching is faster than prefill.
 
-An agent decides by the same formulas (`kvmesh.fetch.price`). This module prints their results for many links, models
+An agent decides by the same formulas (`kvmesh.cost.price`). This module prints their results for many links, models
 and prefill throughputs. ``--measure`` adds the bandwidth between two agents on this machine: it starts both, and reads
 chunks from one to the other.
 """
@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvmesh.base.errors import SettingsError
+from kvmesh.base.limits import CHUNK_TOKENS_DEFAULT
+from kvmesh.base.units import KIB, MIB
 from kvmesh.cli import bench_wire
-from kvmesh.cli.options import AsJson, open_cluster_client
-from kvmesh.cli.output import Column, print_json, print_line, print_table
-from kvmesh.cli.peers import find_peer
-from kvmesh.config_file import NO_CONFIG
-from kvmesh.demo.children import Children, DemoError, wait_for
-from kvmesh.fetch.price import crossover_tokens
-from kvmesh.limits import CHUNK_TOKENS_DEFAULT
-from kvmesh.transport.errors import SettingsError
-from kvmesh.units import KIB, MIB
+from kvmesh.cli.flags.options import AsJson, open_cluster_client
+from kvmesh.cli.flags.peers import find_peer
+from kvmesh.cli.output.printing import Column, print_json, print_line, print_table
+from kvmesh.config.file import NO_CONFIG
+from kvmesh.cost.price import crossover_tokens
+from kvmesh.tools.demo.children import Children, DemoError, wait_for
 
 if TYPE_CHECKING:
     from kvmesh.client.mesh import Mesh

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvmesh.cli import options
-from kvmesh.cli.options import AgentSocket, AsJson
-from kvmesh.cli.output import counted, print_json, print_line, print_note
-from kvmesh.cli.peers import find_peer
-from kvmesh.config_file import NO_CONFIG
+from kvmesh.base.errors import AgentUnavailableError, CallerError, SettingsError
+from kvmesh.base.units import MIB
+from kvmesh.cli.flags import options
+from kvmesh.cli.flags.options import AgentSocket, AsJson
+from kvmesh.cli.flags.peers import find_peer
+from kvmesh.cli.output.printing import counted, print_json, print_line, print_note
+from kvmesh.config.file import NO_CONFIG
+from kvmesh.config.settings import parse_size
 from kvmesh.protocol.responses.agent_stats import CpuStats
-from kvmesh.settings import parse_size
-from kvmesh.transport.errors import AgentUnavailableError, CallerError, SettingsError
-from kvmesh.units import MIB
 
 if TYPE_CHECKING:
     from kvmesh.client.mesh import Mesh

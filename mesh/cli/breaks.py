@@ -15,14 +15,23 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvmesh.cli.options import ClusterFlags
-from kvmesh.cli.output import Column, Document, counted, human_count, print_json, print_line, print_table, printable
+from kvmesh.base.errors import SettingsError
+from kvmesh.cli.flags.options import ClusterFlags
+from kvmesh.cli.output.printing import (
+    Column,
+    Document,
+    counted,
+    human_count,
+    print_json,
+    print_line,
+    print_table,
+    printable,
+)
 from kvmesh.protocol.responses.stats import BreakRow
 from kvmesh.protocol.responses.top import RoutingQuality
-from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
-    from kvmesh.breaks.detector import Break
+    from kvmesh.prompts.breaks.detector import Break
 
 COLUMNS = (
     Column("model", lambda row: row.get("model", ""), name=True),
@@ -74,8 +83,8 @@ def breaks(
 
 
 def _analyse_logs(paths: list[Path], *, as_json: bool) -> None:
-    from kvmesh.breaks.log import analyse
-    from kvmesh.cli.request_files import RequestLog
+    from kvmesh.cli.inputs.request_files import RequestLog
+    from kvmesh.prompts.breaks.log import analyse
 
     with ExitStack() as stack:
         logs = [RequestLog(path, stack) for path in paths]
@@ -134,7 +143,7 @@ def _print_counts(causes: list[BreakRow], routing: RoutingQuality | None) -> Non
 
 
 def _print_causes(causes: Sequence[Document]) -> None:
-    from kvmesh.breaks.detector import ADVICE
+    from kvmesh.prompts.breaks.detector import ADVICE
 
     print_table(COLUMNS, causes)
     for cause, row in {row["cause"]: row for row in causes}.items():

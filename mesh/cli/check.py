@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvmesh.cli.files import json_items, read_text
-from kvmesh.cli.options import AsJson
-from kvmesh.cli.output import Column, print_json, print_line, print_note, print_table
-from kvmesh.extras import install_command
-from kvmesh.transport.errors import SettingsError
+from kvmesh.base.errors import SettingsError
+from kvmesh.base.extras import install_command
+from kvmesh.cli.flags.options import AsJson
+from kvmesh.cli.inputs.files import json_items, read_text
+from kvmesh.cli.output.printing import Column, print_json, print_line, print_note, print_table
 
 if TYPE_CHECKING:
     from kvmesh.engines.transformers.splice.check import Question
@@ -129,8 +129,8 @@ def _first_line(error: Exception) -> str:
 
 
 def _space_of(model: Any, revision: str | None) -> Namespace:
+    from kvmesh.base.limits import CHUNK_TOKENS_DEFAULT
     from kvmesh.engines.transformers.identity import ModelIdentity
-    from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 
     return ModelIdentity(model, name=None, revision=revision, tenant="", chunk_tokens=CHUNK_TOKENS_DEFAULT).space
 

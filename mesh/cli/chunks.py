@@ -9,14 +9,24 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvmesh.cli import options
-from kvmesh.cli.files import read_space_and_chain
-from kvmesh.cli.options import SPACE, TOKENS, AgentSocket, AsJson, ConfigFile, Keys, ModelName, SpaceFile, TokensFile
-from kvmesh.cli.output import ERROR, counted, human_bytes, print_json, print_line, print_note
-from kvmesh.limits import GET_DEADLINE_DEFAULT_S
-from kvmesh.settings import parse_duration
-from kvmesh.transport.errors import SettingsError
-from kvmesh.wording import listed
+from kvmesh.base.errors import SettingsError
+from kvmesh.base.limits import GET_DEADLINE_DEFAULT_S
+from kvmesh.base.wording import listed
+from kvmesh.cli.flags import options
+from kvmesh.cli.flags.options import (
+    SPACE,
+    TOKENS,
+    AgentSocket,
+    AsJson,
+    ConfigFile,
+    Keys,
+    ModelName,
+    SpaceFile,
+    TokensFile,
+)
+from kvmesh.cli.inputs.files import read_space_and_chain
+from kvmesh.cli.output.printing import ERROR, counted, human_bytes, print_json, print_line, print_note
+from kvmesh.config.settings import parse_duration
 
 if TYPE_CHECKING:
     from kvmesh.client.mesh import Mesh
@@ -43,7 +53,7 @@ def put(
     if ttl is not None and not ttl > 0:
         raise SettingsError(f"--ttl {ttl}: use a number of seconds above 0")
     namespace, chain = read_space_and_chain(tokens, space)
-    from kvmesh.cli.chunkfile import open_chunks
+    from kvmesh.cli.inputs.chunkfile import open_chunks
 
     with open_chunks(file, namespace, chain) as chunks, options.open_mesh(agent, config) as mesh:
         fills = {key: chunks.fill(index) for index, key in enumerate(chain[: chunks.chunks])}
@@ -91,7 +101,7 @@ def get(
     if not 0 <= deadline < float("inf"):
         raise SettingsError(f"--deadline {deadline}: use a number of seconds, 0 or more")
     namespace, chain = read_space_and_chain(tokens, space)
-    from kvmesh.cli.chunkfile import save_chunks
+    from kvmesh.cli.inputs.chunkfile import save_chunks
 
     with options.open_mesh(agent, config) as mesh, mesh.get(namespace, chain, deadline_s=deadline) as hit:
         count = hit.count

@@ -19,11 +19,11 @@ from itertools import takewhile
 
 import typer
 
-from kvmesh.cli.output import ERROR, print_json_error, printable
+from kvmesh.base.errors import KVMeshError
+from kvmesh.base.extras import needs
+from kvmesh.cli.output.printing import ERROR, print_json_error, printable
 from kvmesh.cli.stack_limit import restart_if_stack_is_large
-from kvmesh.config_file import NODE_COMMANDS
-from kvmesh.extras import needs
-from kvmesh.transport.errors import KVMeshError
+from kvmesh.config.file import NODE_COMMANDS
 from kvmesh.transport.redaction import redacted, redacted_value
 
 INTERRUPTED = 128 + signal.SIGINT

@@ -15,10 +15,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvmesh.cli.options import AsJson, ClusterFlags
-from kvmesh.cli.output import Column, counted, human_count, print_json, print_line, print_note, print_table, printable
-from kvmesh.discovery.text import decode_text
-from kvmesh.transport.errors import SettingsError
+from kvmesh.base.errors import SettingsError
+from kvmesh.base.text import decode_text
+from kvmesh.cli.flags.options import AsJson, ClusterFlags
+from kvmesh.cli.output.printing import (
+    Column,
+    counted,
+    human_count,
+    print_json,
+    print_line,
+    print_note,
+    print_table,
+    printable,
+)
 from kvmesh.transport.redaction import redacted_value
 
 if TYPE_CHECKING:
@@ -55,11 +64,11 @@ def keygen(
 
         return _derived(reader, file, "a read-only key", lambda key: ReadOnlyKey.of(key).to_text(), as_json=as_json)
     if token is not None:
-        from kvmesh.web import guard
+        from kvmesh.node.web import guard
 
         return _derived(token, file, "the token", guard.token, as_json=as_json)
     if write_token is not None:
-        from kvmesh.web import guard
+        from kvmesh.node.web import guard
 
         return _derived(write_token, file, "the write token", guard.write_token, as_json=as_json)
 

@@ -11,14 +11,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvmesh.cli import options
+from kvmesh.base.errors import KVMeshError, SettingsError
 from kvmesh.cli.bench import GBIT_BYTES, MODELS, MODELS_DEFAULT
-from kvmesh.cli.node_flags import AgentNodeFlags, Config, OutputFlags
-from kvmesh.cli.options import AsJson, is_typed
-from kvmesh.cli.output import Column, counted, print_json, print_line, print_table
-from kvmesh.cli.peers import find_peer
+from kvmesh.cli.flags import options
+from kvmesh.cli.flags.node_flags import AgentNodeFlags, Config, OutputFlags
+from kvmesh.cli.flags.options import AsJson, is_typed
+from kvmesh.cli.flags.peers import find_peer
+from kvmesh.cli.output.printing import Column, counted, print_json, print_line, print_table
 from kvmesh.cli.processes import AgentFlags
-from kvmesh.settings import (
+from kvmesh.config.settings import (
     GOSSIP_PORT_DEFAULT,
     is_loopback,
     parse_address,
@@ -27,7 +28,6 @@ from kvmesh.settings import (
     socket_default,
     with_default_port,
 )
-from kvmesh.transport.errors import KVMeshError, SettingsError
 
 if TYPE_CHECKING:
     from kvmesh.cli.doctor.finding import Finding
@@ -119,11 +119,11 @@ def doctor(
 
 
 def _host(node: AgentNodeFlags, agent_flags: AgentFlags, log_level: str, config: Path | None) -> list[Finding]:
-    from kvmesh.addresses import bind_address
     from kvmesh.cli.doctor.agent_settings import check_settings
     from kvmesh.cli.doctor.checks import examine
     from kvmesh.cli.doctor.finding import Finding
     from kvmesh.cli.doctor.local_router import with_local_router
+    from kvmesh.config.addresses import bind_address
 
     ports = parse_port(node.mesh_port), parse_port(node.gossip_port, flag="--gossip-port")
     socket = agent_flags.socket or socket_default()
@@ -171,8 +171,8 @@ def _gpus() -> list[Finding]:
 
 def _probe(peer: str, key_file: Path | None, label: str) -> list[Finding]:
     from kvmesh.cli.doctor.probe import KEY_OR_LABEL, NO_KEY_THERE, probe, probe_seed
+    from kvmesh.config.user_key import user_key_for
     from kvmesh.discovery.gossip.wire.keyring import Keyring
-    from kvmesh.user_key import user_key_for
 
     host, port = parse_address(peer, flag="--peer", port=GOSSIP_PORT_DEFAULT)
     if key_file is not None:
@@ -218,6 +218,6 @@ def demo(
     as_json: AsJson = False,
 ) -> int:
     """Run a demo of KV cache sharing on this host. It starts a controller, three agents and two engines."""
-    from kvmesh.demo import run
+    from kvmesh.tools.demo import run
 
     return run(json=as_json, model=model, stay=stay)

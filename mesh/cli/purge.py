@@ -9,8 +9,10 @@ from typing import Annotated, Any
 
 import typer
 
-from kvmesh.cli.options import ClusterFlags
-from kvmesh.cli.output import (
+from kvmesh.base.errors import SettingsError
+from kvmesh.base.wording import listed
+from kvmesh.cli.flags.options import ClusterFlags
+from kvmesh.cli.output.printing import (
     ERROR,
     Column,
     Document,
@@ -23,8 +25,6 @@ from kvmesh.cli.output import (
     print_table,
     printable,
 )
-from kvmesh.transport.errors import SettingsError
-from kvmesh.wording import listed
 
 COLUMNS = (
     Column("node", lambda node: node["name"], name=True),

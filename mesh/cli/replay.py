@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.cli.bench import GBIT_BYTES
-from kvmesh.cli.options import AsJson, is_given
-from kvmesh.cli.output import human_bytes, print_json, print_note
-from kvmesh.cli.progress import Progress
-from kvmesh.cli.replay_tables import print_runs
-from kvmesh.replay.defaults import DISK_GB_PER_S, GPU_CACHE_GIB, GPUS, LINK_GBIT, MODEL, TRACE_CHUNK_TOKENS
-from kvmesh.settings import DISK_WRITES, parse_size
-from kvmesh.transport.errors import SettingsError
+from kvmesh.cli.flags.options import AsJson, is_given
+from kvmesh.cli.output.printing import human_bytes, print_json, print_note
+from kvmesh.cli.output.progress import Progress
+from kvmesh.cli.output.replay_tables import print_runs
+from kvmesh.config.settings import DISK_WRITES, parse_size
+from kvmesh.tools.replay.defaults import DISK_GB_PER_S, GPU_CACHE_GIB, GPUS, LINK_GBIT, MODEL, TRACE_CHUNK_TOKENS
 
 if TYPE_CHECKING:
-    from kvmesh.cli.workload import Workload
-    from kvmesh.replay.model import Gpus, TracedRequest
-    from kvmesh.replay.study import Study
+    from kvmesh.cli.inputs.workload import Workload
+    from kvmesh.tools.replay.model import Gpus, TracedRequest
+    from kvmesh.tools.replay.study import Study
 
 
 def replay(
@@ -155,12 +155,12 @@ def replay(
     It runs kvmesh's own cache, index and routing code. Engines and network are modeled by their throughput.
     Unless flags give their speed, it is estimated for the model on H100s, and printed.
     """
-    from kvmesh.cli.replay_model import ModelFlags, assumptions_for
-    from kvmesh.cli.workload import read_workload
+    from kvmesh.cli.inputs.replay_model import ModelFlags, assumptions_for
+    from kvmesh.cli.inputs.workload import read_workload
     from kvmesh.keys.quotas import parse_quotas
-    from kvmesh.replay.baselines import POLICIES
-    from kvmesh.replay.model import Machine
-    from kvmesh.replay.study import Sizes, Study
+    from kvmesh.tools.replay.baselines import POLICIES
+    from kvmesh.tools.replay.model import Machine
+    from kvmesh.tools.replay.study import Sizes, Study
 
     if policy not in POLICIES:
         raise SettingsError(f"--policy {policy!r}: use one of {', '.join(POLICIES)}")
@@ -224,7 +224,7 @@ def replay(
 
 def _simulate(study: Study, requests: Sequence[TracedRequest]) -> list[dict[str, Any]]:
     """Run all simulations, and show their progress. Returns the JSON document of each size."""
-    from kvmesh.replay.workers import run_all, workers_for
+    from kvmesh.tools.replay.workers import run_all, workers_for
 
     simulations = study.simulations()
     workers = workers_for(sum(len(request.hash_ids) for request in requests))
@@ -234,7 +234,7 @@ def _simulate(study: Study, requests: Sequence[TracedRequest]) -> list[dict[str,
 
 
 def _gpus(count: int, cache: str | None, token_bytes: int, workload: Workload) -> Gpus:
-    from kvmesh.replay.model import Gpus
+    from kvmesh.tools.replay.model import Gpus
 
     size = cache or f"{count * GPU_CACHE_GIB}GiB"
     gpus = Gpus(count, parse_size(size, flag="--gpu-cache") // token_bytes)

@@ -12,14 +12,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from kvmesh.cli.options import ClusterFlags
-from kvmesh.cli.output import counted, print_json, print_line
+from kvmesh.base.errors import CallerError, KVMeshError, SettingsError
+from kvmesh.base.wording import listed
+from kvmesh.cli.flags.options import ClusterFlags
+from kvmesh.cli.output.printing import counted, print_json, print_line
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.client.controller_client import ControllerClient
-from kvmesh.config_file import client_settings
+from kvmesh.config.file import client_settings
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key, key_fingerprint
-from kvmesh.transport.errors import CallerError, KVMeshError, SettingsError
-from kvmesh.wording import listed
 
 BY_HAND = "rotate step by step, as docs/security.md shows"
 

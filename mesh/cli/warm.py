@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvmesh.cli import options
-from kvmesh.cli.files import read_text
-from kvmesh.cli.options import API_KEY, AgentSocket, AsJson, ConfigFile
-from kvmesh.cli.output import counted, human_bytes, human_duration, print_json, print_line, print_note
-from kvmesh.cli.progress import Progress
-from kvmesh.settings import parse_duration
-from kvmesh.transport.errors import SettingsError, UnreachableError
+from kvmesh.base.errors import SettingsError, UnreachableError
+from kvmesh.cli.flags import options
+from kvmesh.cli.flags.options import API_KEY, AgentSocket, AsJson, ConfigFile
+from kvmesh.cli.inputs.files import read_text
+from kvmesh.cli.output.printing import counted, human_bytes, human_duration, print_json, print_line, print_note
+from kvmesh.cli.output.progress import Progress
+from kvmesh.config.settings import parse_duration
 
 if TYPE_CHECKING:
     from kvmesh.client.warm import Warmed
@@ -65,7 +65,7 @@ def warm(
 
     If the engine needs an API key, set the environment variable KVMESH_ENGINE_API_KEY.
     """
-    from kvmesh.cli.request_files import DocumentFile
+    from kvmesh.cli.inputs.request_files import DocumentFile
 
     keep_s = None if keep is None else parse_duration(keep, flag="--keep")
     system_prompt = "" if system is None else read_text(system, "--system")

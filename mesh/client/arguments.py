@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from kvmesh.base.errors import CallerError
 from kvmesh.keys.parts import Part
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.messages import REQUEST_ID_CHARS_MAX
-from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final, TypeVar
 
+from kvmesh.base.units import MIB
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.hashed_buffer import compiled_function
-from kvmesh.units import MIB
 
 CHECKSUM_THREADS: Final = min(8, (os.cpu_count() or 1) // 4)
 """Threads for checksums, in addition to the thread that copies."""

@@ -16,23 +16,23 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from kvmesh.addresses import bind_address, join_host_port, reachable_address
+from kvmesh.base.errors import AgentUnavailableError, KVMeshError, SettingsError
+from kvmesh.base.private_file import replace_private
+from kvmesh.base.wording import listed
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.client.controller_client import ControllerClient, WrongKeyError
 from kvmesh.client.mesh import connect
-from kvmesh.config_file import ClientSettings, client_settings
+from kvmesh.config.addresses import bind_address, join_host_port, reachable_address
+from kvmesh.config.file import ClientSettings, client_settings
+from kvmesh.config.settings import parse_address, state_dir_default, with_default_port
+from kvmesh.config.user_key import user_key_for
 from kvmesh.discovery.gossip.meta import NodeMeta, decode_meta
-from kvmesh.discovery.gossip.private_file import replace_private
 from kvmesh.discovery.gossip.visitor import ask_member
 from kvmesh.discovery.gossip.wire.keyring import Keyring, read_private
 from kvmesh.discovery.gossip.wire.messages import NodeState, PushPull
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.protocol.responses.nodes import NodesResponse
-from kvmesh.settings import parse_address, state_dir_default, with_default_port
-from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, SettingsError
-from kvmesh.user_key import user_key_for
-from kvmesh.wording import listed
 
 NODES_TRIED_MAX: Final = 8
 """Of the seeds, and of the nodes seen before. One that is down takes up to 2 s."""

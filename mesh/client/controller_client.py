@@ -12,16 +12,16 @@ from typing import Any, Final
 
 import msgspec
 
+from kvmesh.base.errors import AgentUnavailableError, ProtocolError, UnreachableError
 from kvmesh.client.cluster import ClusterClient
+from kvmesh.config.user_key import user_key_for
 from kvmesh.discovery.gossip.keys import ROUNDS_MAX
 from kvmesh.discovery.gossip.wire.keyring import Keyring, read_private
 from kvmesh.discovery.limits import KEYS_ROUND_S
 from kvmesh.protocol import queries
 from kvmesh.transport import Transport, open_zmq
 from kvmesh.transport.access import READER_PREFIX, Access, ClusterKeys, ReadOnlyKey
-from kvmesh.transport.errors import AgentUnavailableError, ProtocolError, UnreachableError
 from kvmesh.transport.limits import CALL_TIMEOUT_S
-from kvmesh.user_key import user_key_for
 
 PEER_HAS_NO_KEY: Final = "the peer has none"
 """In the transport's error."""

@@ -11,11 +11,11 @@ from typing import Final
 
 import msgspec
 
+from kvmesh.base.errors import CallerError, UnreachableError
+from kvmesh.config.settings import is_loopback, parse_url
 from kvmesh.prompts.tokenizing import TOKENIZE, PromptTokens, TokenPlan, is_missing_route
 from kvmesh.prompts.vllm_release import OLDEST, VERSION, Release, release_in
 from kvmesh.protocol.engine_sleep import SLEEP_PATHS, says_asleep
-from kvmesh.settings import is_loopback, parse_url
-from kvmesh.transport.errors import CallerError, UnreachableError
 from kvmesh.transport.redaction import HIDDEN
 
 WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")

@@ -19,11 +19,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
+from kvmesh.base.errors import AgentUnavailableError, KVMeshError, LeaseError
+from kvmesh.base.limits import CLIENT_REPLY_GRACE_S, RENEWALS_PER_MESSAGE_MAX
+from kvmesh.base.supervisor import supervised_thread
 from kvmesh.client.connection import AgentSocket
-from kvmesh.limits import CLIENT_REPLY_GRACE_S, RENEWALS_PER_MESSAGE_MAX
 from kvmesh.protocol import messages as protocol
-from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, LeaseError
-from kvmesh.transport.supervisor import supervised_thread
 
 RENEWALS_PER_LEASE = 3
 RETRIES_PER_LEASE = 30

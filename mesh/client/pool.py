@@ -12,12 +12,12 @@ import threading
 from collections import deque
 from pathlib import Path
 
+from kvmesh.base.errors import AgentUnavailableError, CallerError, KVMeshError, SettingsError
+from kvmesh.base.limits import CLIENT_CONNECTIONS_MAX, CLIENT_REPLY_GRACE_S
 from kvmesh.client.connection import AgentSocket, exhausted, forget_in_child
-from kvmesh.client.pinned_arena import Mappings, PinnedArena
+from kvmesh.client.gpu.pinned_arena import Mappings, PinnedArena
 from kvmesh.client.watch import Watchdog
-from kvmesh.limits import CLIENT_CONNECTIONS_MAX, CLIENT_REPLY_GRACE_S
-from kvmesh.store.arena import Arena
-from kvmesh.transport.errors import AgentUnavailableError, CallerError, KVMeshError, SettingsError
+from kvmesh.protocol.arena import Arena
 
 
 class Pool:

@@ -11,11 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
-from kvmesh.client import cuda, tensors
+from kvmesh.client import tensors
 from kvmesh.client.checksums import start_put_checksums
-from kvmesh.client.pinned_arena import Mappings
+from kvmesh.client.gpu import cuda
+from kvmesh.client.gpu.pinned_arena import Mappings
 from kvmesh.keys.namespace import Namespace
-from kvmesh.store.arena import Arena
+from kvmesh.protocol.arena import Arena
 
 
 class PutValues:

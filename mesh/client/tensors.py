@@ -12,16 +12,16 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from kvmesh.extras import needs
+from kvmesh.base.extras import needs
 
 with needs("torch"):
     import torch
 
-from kvmesh.client import cuda
+from kvmesh.base.errors import TensorError
+from kvmesh.client.gpu import cuda
 from kvmesh.keys.namespace import Namespace, TensorSpec
 from kvmesh.keys.parts import Part
-from kvmesh.store.arena import Arena
-from kvmesh.transport.errors import TensorError
+from kvmesh.protocol.arena import Arena
 
 Views = torch.Tensor | dict[str, torch.Tensor]
 """A chunk for an engine: one tensor, or several by name."""

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable
 from typing import Final
 
-from kvmesh.transport.supervisor import supervised_thread
+from kvmesh.base.supervisor import supervised_thread
 
 WATCH_INTERVAL_S: Final = 2.0
 

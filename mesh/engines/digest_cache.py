@@ -20,8 +20,8 @@ from typing import Final
 
 import xxhash
 
-from kvmesh.settings import state_dir_default
-from kvmesh.units import KIB, MIB
+from kvmesh.base.units import KIB, MIB
+from kvmesh.config.settings import state_dir_default
 
 FILE_BYTES_MIN: Final = 1 * MIB
 """Smaller files bypass the cache: hashing them is as fast as looking up their digest."""

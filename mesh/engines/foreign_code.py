@@ -13,8 +13,8 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from kvmesh.base.file_status import exists, is_folder, matching, matching_below
 from kvmesh.engines.weights import local_model_path
-from kvmesh.transport.file_status import exists, is_folder, matching, matching_below
 
 
 def code_fingerprint(files: Iterable[Path]) -> str:

@@ -16,10 +16,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from kvmesh.base.errors import AgentUnavailableError, KVMeshError, LeaseError
+from kvmesh.base.limits import ARENA_BYTES_DEFAULT
 from kvmesh.client.connection import forget_in_child
-from kvmesh.limits import ARENA_BYTES_DEFAULT
 from kvmesh.protocol.queries import LoadQuery
-from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, LeaseError
 
 if TYPE_CHECKING:
     from kvmesh.client.hit import Hit

@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 import psutil  # type: ignore[import-untyped]
 import xxhash
 
-from kvmesh.transport.file_status import exists, is_folder
-from kvmesh.units import KIB
+from kvmesh.base.file_status import exists, is_folder
+from kvmesh.base.units import KIB
 
 SAMPLES: Final = 4
 SAMPLE_BYTES: Final = 16 * KIB

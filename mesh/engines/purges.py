@@ -1,4 +1,4 @@
-"""The purges that an engine has to follow in its own cache. `kvmesh.purge.log` has the rules.
+"""The purges that an engine has to follow in its own cache. `kvmesh.node.purges.log` has the rules.
 
 An engine follows a purge in two stages, and reports both to its agent:
 

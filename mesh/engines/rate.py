@@ -1,4 +1,4 @@
-"""An engine's prefill throughput, from which the deadlines of its loads follow (`kvmesh.fetch.load_policy`).
+"""An engine's prefill throughput, from which the deadlines of its loads follow (`kvmesh.cost.load_policy`).
 
 An engine measures its own prefills: their throughput as a moving average, and how it falls with the position
 (`prefill_fit`). No I/O, except in `probe_rate`.
@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 import torch
 
+from kvmesh.cost.load_policy import LoadPolicy
+from kvmesh.cost.price import PrefillCost
 from kvmesh.engines.prefill_fit import SlowdownFit
-from kvmesh.fetch.load_policy import LoadPolicy
-from kvmesh.fetch.price import PrefillCost
 from kvmesh.protocol.engine_report import EngineReport
 
 _PROBE_TOKENS = 32

@@ -11,9 +11,9 @@ import logging
 import math
 from typing import Final
 
-from kvmesh import limits_reached
+from kvmesh.base import limits_reached
+from kvmesh.base.limits import MEMORY_FACTOR
 from kvmesh.engines.link import AgentLink
-from kvmesh.limits import MEMORY_FACTOR
 
 COMPUTED_SHARE: Final = 1 / 4
 """In the long run, an engine saves this many bytes again for each byte that it computes."""

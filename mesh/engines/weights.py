@@ -21,11 +21,11 @@ from typing import Any, BinaryIO, Generic, TypeVar
 
 import xxhash
 
+from kvmesh.base.errors import UnsupportedModelError
+from kvmesh.base.file_status import exists, is_file, matching
 from kvmesh.engines.digest_cache import cached_digest
 from kvmesh.engines.loaded_files import FilesChangedError
 from kvmesh.engines.notices import Notices
-from kvmesh.transport.errors import UnsupportedModelError
-from kvmesh.transport.file_status import exists, is_file, matching
 
 T = TypeVar("T")
 

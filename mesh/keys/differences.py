@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from kvmesh.base.wording import short_hashes
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.keys.prompts import SGLANG_LAYOUT
-from kvmesh.wording import short_hashes
 
 MODEL_FIELDS: Final = ("model", "dtype", "lookahead_tokens")
 FORMAT_FIELDS: Final = ("layout", "chunk_tokens", "layers", "head_dim")

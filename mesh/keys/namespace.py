@@ -45,15 +45,15 @@ from typing import TYPE_CHECKING, Any, Final, SupportsIndex
 
 import numpy as np
 
+from kvmesh.base.errors import NamespaceError
+from kvmesh.base.limits import CHUNK_TOKENS_DEFAULT
+from kvmesh.base.units import KIB
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.keys.parts import Part, Range, part_of_bytes, part_of_kv, part_of_tensor
 from kvmesh.keys.tensor_spec import DTYPE_BYTES as DTYPE_BYTES
 from kvmesh.keys.tensor_spec import TensorSpec as TensorSpec
 from kvmesh.keys.tensor_spec import is_size
-from kvmesh.limits import CHUNK_TOKENS_DEFAULT
-from kvmesh.transport.errors import NamespaceError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, CHUNK_BYTES_MAX, KEY_BYTES
-from kvmesh.units import KIB
 
 if TYPE_CHECKING:
     import torch

@@ -21,8 +21,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import SupportsIndex
 
+from kvmesh.base.errors import NamespaceError
 from kvmesh.keys.tensor_spec import TensorSpec
-from kvmesh.transport.errors import NamespaceError
 from kvmesh.transport.interface import Slice
 
 Range = Sequence[SupportsIndex]

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
+from kvmesh.base.errors import NamespaceError
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, salted, token_bytes, with_parents
-from kvmesh.transport.errors import NamespaceError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 if TYPE_CHECKING:

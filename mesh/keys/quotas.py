@@ -6,8 +6,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.keys.descriptions import tag_of
-from kvmesh.transport.errors import SettingsError
 
 QUOTAS_MAX: Final = 256
 _TAG: Final = re.compile(r"tag:([0-9a-f]{16})")

@@ -1,1 +1,1 @@
-"""Runs the agent and the controller, and the parts that all mesh processes share."""
+"""What every member of the mesh runs: its process, views and web UI. A controller is only this."""

@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
+from kvmesh.config.settings import ControllerSettings
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol.responses.stats import RoleStats
-from kvmesh.settings import ControllerSettings
 from kvmesh.transport import open_zmq
 
 

@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from kvmesh.units import MIB
+from kvmesh.base.units import MIB
 
 CONTAINERS_MAX: Final = 80_000
 """Objects and lists. A coding agent's million tokens have 10,000 to 30,000."""

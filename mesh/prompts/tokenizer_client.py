@@ -9,12 +9,12 @@ from typing import Any, Final
 
 import aiohttp
 
-from kvmesh.loop_lag import timeout_without_lag
+from kvmesh.base.bounded import BoundedDict
+from kvmesh.base.loop_lag import timeout_without_lag
+from kvmesh.base.tracebacks import drop_tracebacks
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan, is_missing_route
 from kvmesh.prompts.upload import upload_of
 from kvmesh.prompts.vllm_release import VERSION, Release, release_in
-from kvmesh.transport.bounded import BoundedDict
-from kvmesh.transport.tracebacks import drop_tracebacks
 
 MISSING_ROUTE_S: Final = 60.0
 """How long to wait before retrying an HTTP endpoint that an engine does not have."""

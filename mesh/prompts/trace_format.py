@@ -77,3 +77,7 @@ def _keyed(blocks: bytes, secret: bytes) -> list[int]:
 
     ids: list[int] = (words[::2] >> (64 - ID_BITS)).tolist()
     return ids
+
+
+CHECKPOINT_SHARE = 1 / 3
+"""What the checkpoints of a hybrid model add to its full-attention layers, at the vLLM connector's default interval."""

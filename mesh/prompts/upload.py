@@ -8,7 +8,7 @@ from typing import Final
 from aiohttp.abc import AbstractStreamWriter
 from aiohttp.payload import Payload
 
-from kvmesh.units import KIB
+from kvmesh.base.units import KIB
 
 PLAIN_BYTES_MAX: Final = 16 * KIB
 PIECE_BYTES: Final = 512 * KIB

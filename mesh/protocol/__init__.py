@@ -1,1 +1,1 @@
-"""Defines the messages between a client and its agent, and the cluster queries."""
+"""The messages and the arena between a client and its agent, and the cluster queries."""

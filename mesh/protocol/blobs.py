@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 
-from kvmesh.transport.errors import CallerError, ProtocolError
+from kvmesh.base.errors import CallerError, ProtocolError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, KEY_BYTES
 
 

@@ -6,8 +6,8 @@ import struct
 from collections.abc import Iterator
 from typing import Final
 
-from kvmesh.transport.errors import CallerError, ProtocolError
-from kvmesh.units import MIB
+from kvmesh.base.errors import CallerError, ProtocolError
+from kvmesh.base.units import MIB
 
 AGENT_FRAME_BYTES_MAX: Final = 4 * MIB
 """The longest message on the unix socket. The bytes of chunks are not sent there: they are in the arena."""

@@ -1,4 +1,4 @@
 """Runs `kvmesh router`, the KV-aware proxy and endpoint picker.
 
-The router tracks the health of engines. `kvmesh.routing` has its cost model.
+The router tracks the health of engines. `kvmesh.node.scoring` has its cost model.
 """

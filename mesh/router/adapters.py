@@ -24,18 +24,18 @@ from typing import Final
 
 import aiohttp
 
-from kvmesh.loop_lag import timeout_without_lag
+from kvmesh.base.bounded import BoundedDict
+from kvmesh.base.loop_lag import timeout_without_lag
+from kvmesh.base.supervisor import report_error
+from kvmesh.base.tasks import spawn
+from kvmesh.base.tracebacks import drop_tracebacks
+from kvmesh.node.scoring.node_load import NO_LOAD
 from kvmesh.prompts.tokenizing import TOKENIZE
 from kvmesh.router.admission import Admission
-from kvmesh.router.api_keys import Client
-from kvmesh.router.engine import Engine
-from kvmesh.router.pool import CHECK_INTERVAL_S, EnginePool
+from kvmesh.router.engines.engine import Engine
+from kvmesh.router.engines.pool import CHECK_INTERVAL_S, EnginePool
+from kvmesh.router.http.api_keys import Client
 from kvmesh.router.statistics import LOGGED_CHARS_MAX
-from kvmesh.routing.node_load import NO_LOAD
-from kvmesh.transport.bounded import BoundedDict
-from kvmesh.transport.supervisor import report_error
-from kvmesh.transport.tasks import spawn
-from kvmesh.transport.tracebacks import drop_tracebacks
 
 LOAD_TIMEOUT_S: Final = 60.0
 LOADS_MAX: Final = 8

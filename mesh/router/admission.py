@@ -24,14 +24,14 @@ from typing import Final, NamedTuple
 import aiohttp
 from aiohttp import hdrs, web
 
-from kvmesh.loop_lag import timeout_without_lag
+from kvmesh.base.bounded import BoundedDict
+from kvmesh.base.loop_lag import timeout_without_lag
+from kvmesh.base.tracebacks import drop_tracebacks
 from kvmesh.prompts.body import COMPLETIONS
-from kvmesh.router.api_keys import GUARDED_PATHS, KEYS_MAX, REFUSED, ApiKey, Client
-from kvmesh.router.engine import Engine
-from kvmesh.router.pool import CHECK_INTERVAL_S, MODELS_TIMEOUT_S, EnginePool
-from kvmesh.router.refusal import RETRY_AFTER_S, refusal
-from kvmesh.transport.bounded import BoundedDict
-from kvmesh.transport.tracebacks import drop_tracebacks
+from kvmesh.router.engines.engine import Engine
+from kvmesh.router.engines.pool import CHECK_INTERVAL_S, MODELS_TIMEOUT_S, EnginePool
+from kvmesh.router.http.api_keys import GUARDED_PATHS, KEYS_MAX, REFUSED, ApiKey, Client
+from kvmesh.router.http.refusal import RETRY_AFTER_S, refusal
 
 HEALTH_PATHS: Final = frozenset(("/health", "/health_generate", "/ping", "/ready"))
 MODELS_PATH: Final = "/v1/models"

@@ -6,16 +6,16 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 
 from kvmesh.discovery import Run
-from kvmesh.router.engine import Engine
-from kvmesh.router.pool import EnginePool
-from kvmesh.routing.account import EngineAccount
-from kvmesh.routing.history import EngineId
-from kvmesh.routing.home import Home, home_of
-from kvmesh.routing.node_load import NO_LOAD, NodeLoad
-from kvmesh.routing.parameters import RoutingParameters
-from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of
-from kvmesh.routing.prompt_router import Option, PromptRouter, assumed_load
-from kvmesh.routing.shortlist import Shortlist
+from kvmesh.node.scoring.account import EngineAccount
+from kvmesh.node.scoring.history import EngineId
+from kvmesh.node.scoring.home import Home, home_of
+from kvmesh.node.scoring.node_load import NO_LOAD, NodeLoad
+from kvmesh.node.scoring.parameters import RoutingParameters
+from kvmesh.node.scoring.prompt import ChunkedPrompt, InferenceRequest, description_of
+from kvmesh.node.scoring.prompt_router import Option, PromptRouter, assumed_load
+from kvmesh.node.scoring.shortlist import Shortlist
+from kvmesh.router.engines.engine import Engine
+from kvmesh.router.engines.pool import EnginePool
 
 PromptFor = Callable[[NodeLoad], ChunkedPrompt]
 """Gives a request's prompt in the namespace of an engine."""

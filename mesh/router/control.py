@@ -25,14 +25,14 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from kvmesh.prompts.upload import upload_of
-from kvmesh.router import paths
 from kvmesh.router.admission import NEEDS_KEY, Admission
-from kvmesh.router.api_keys import Client, key_in
-from kvmesh.router.engine import Engine
-from kvmesh.router.headers import passed, to_engine
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.refusal import error_text, hide_details, refusal
-from kvmesh.router.stored_responses import id_in_path
+from kvmesh.router.engines.engine import Engine
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.http.api_keys import Client, key_in
+from kvmesh.router.http.headers import passed, to_engine
+from kvmesh.router.http.refusal import error_text, hide_details, refusal
+from kvmesh.router.requests import paths
+from kvmesh.router.requests.stored_responses import id_in_path
 
 NODE_HEADER: Final = "x-kvmesh-node"
 SAFE_METHODS: Final = (hdrs.METH_GET, hdrs.METH_HEAD, hdrs.METH_OPTIONS)

@@ -19,15 +19,15 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from kvmesh.base.throttle import ThrottledLog
+from kvmesh.base.tracebacks import drop_tracebacks
 from kvmesh.prompts.one_token import with_one_token
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Handover, handover_in
-from kvmesh.router.connections import UNREACHABLE, is_cut_off, is_own_fault
-from kvmesh.router.crashes import Trial
-from kvmesh.router.engine import Attempt
+from kvmesh.router.engines.crashes import Trial
+from kvmesh.router.engines.engine import Attempt
+from kvmesh.router.http.connections import UNREACHABLE, is_cut_off, is_own_fault
+from kvmesh.router.http.refusal import error_text
 from kvmesh.router.prefill_choice import Prefill
-from kvmesh.router.refusal import error_text
-from kvmesh.transport.throttle import ThrottledLog
-from kvmesh.transport.tracebacks import drop_tracebacks
 
 PARAMS: Final = "kv_transfer_params"
 USAGE_WAIT_S: Final = 1.0

@@ -11,23 +11,23 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
+from kvmesh.config.settings import RouterSettings
+from kvmesh.node.scoring.prompt import InferenceRequest
 from kvmesh.prompts.body import PATHS
 from kvmesh.prompts.json_shape import TOO_MANY_FIELDS, shape_of
 from kvmesh.router.admission import NO_ACCESS, Access, Admission
-from kvmesh.router.api_keys import Client
-from kvmesh.router.bodies import Body
-from kvmesh.router.breaks import Analysis, with_sorted_tools
-from kvmesh.router.decoded_memory import DecodedMemory
 from kvmesh.router.disaggregation import PARAMS, without_handover
-from kvmesh.router.documents import DocumentOrders
-from kvmesh.router.engine import Engine
-from kvmesh.router.pool import EnginePool
+from kvmesh.router.engines.engine import Engine
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.http.api_keys import Client
+from kvmesh.router.http.refusal import hide_details, refusal
 from kvmesh.router.prompt_reader import PromptReader
-from kvmesh.router.refusal import hide_details, refusal
-from kvmesh.router.request_body import RequestBody, joined, open_body
+from kvmesh.router.requests.bodies import Body
+from kvmesh.router.requests.breaks import Analysis, with_sorted_tools
+from kvmesh.router.requests.decoded_memory import DecodedMemory
+from kvmesh.router.requests.documents import DocumentOrders
+from kvmesh.router.requests.request_body import RequestBody, joined, open_body
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
-from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.settings import RouterSettings
 
 UNDECODABLE: Final = (
     "the router serves several models, and cannot read this request's: send a JSON object or a multipart form, "

@@ -7,16 +7,16 @@ from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from kvmesh.keys.namespace import Namespace
+from kvmesh.node.scoring.account import SentRequest
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.prompt import ChunkedPrompt
+from kvmesh.node.scoring.prompt_router import PromptRouter
+from kvmesh.node.scoring.score import Cost
+from kvmesh.node.zones import are_apart
 from kvmesh.protocol.handover import CHAINS_MAX, PREFILL_WAIT_S_MAX, Handover, new_handover_id
 from kvmesh.router.candidates import Candidates
-from kvmesh.router.engine import Engine
-from kvmesh.router.pool import EnginePool
-from kvmesh.routing.account import SentRequest
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.prompt import ChunkedPrompt
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.routing.score import Cost
-from kvmesh.zones import are_apart
+from kvmesh.router.engines.engine import Engine
+from kvmesh.router.engines.pool import EnginePool
 
 WAIT_S_MIN: Final = 10.0
 USUAL_WAIT_S_MAX: Final = 60.0

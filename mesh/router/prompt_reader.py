@@ -1,7 +1,7 @@
 """Reads the model, the salt and the prompt of an inference request.
 
 A prompt that continues an earlier one, or mostly repeats it, is routed by the earlier prompt's chunk keys
-(`kvmesh.routing.history`). So is one with little new text, while all engines are busy. Other prompts wait for an
+(`kvmesh.node.scoring.history`). So is one with little new text, while all engines are busy. Other prompts wait for an
 engine's tokenizer (`kvmesh.prompts.tokenizing`). If that fails too, the request is routed by load only, and a warning
 is logged at most once a minute. Runs on the event loop.
 """
@@ -18,28 +18,28 @@ from typing import Final
 import aiohttp
 import msgspec
 
+from kvmesh.base.throttle import ThrottledLog
+from kvmesh.node.scoring.history import History, PromptHistories
+from kvmesh.node.scoring.node_load import NO_LOAD
+from kvmesh.node.scoring.prompt import InferenceRequest, description_of, space_for
 from kvmesh.prompts.body import COMPLETIONS, PATHS, Body, first_prompt, has_several_prompts
 from kvmesh.prompts.content import CHARS_PER_TOKEN
 from kvmesh.prompts.generate import GENERATE, as_completion
 from kvmesh.prompts.hashes import TEXT_BYTES_MAX, PromptHashes, hashes_of
 from kvmesh.prompts.tokenizer_client import NO_TOKENS, TokenizerClient
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan
-from kvmesh.router.connections import UNREACHABLE, is_cut_off, is_own_fault
-from kvmesh.router.crashes import Crashes, Trial, digest_of
-from kvmesh.router.engine import Engine
-from kvmesh.router.learner import KeyLearner
-from kvmesh.router.model_name import is_form, model_outside_json
-from kvmesh.router.paths import INFERENCE
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.refusal import error_text
-from kvmesh.router.request_body import NOT_STANDARD, RequestBody
-from kvmesh.router.request_head import Decoded, Head, decode, with_head
-from kvmesh.router.request_size import SEQUENCES_MAX, later_tokens
-from kvmesh.router.stored_responses import id_in_path
-from kvmesh.routing.history import History, PromptHistories
-from kvmesh.routing.node_load import NO_LOAD
-from kvmesh.routing.prompt import InferenceRequest, description_of, space_for
-from kvmesh.transport.throttle import ThrottledLog
+from kvmesh.router.engines.crashes import Crashes, Trial, digest_of
+from kvmesh.router.engines.engine import Engine
+from kvmesh.router.engines.learner import KeyLearner
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.http.connections import UNREACHABLE, is_cut_off, is_own_fault
+from kvmesh.router.http.refusal import error_text
+from kvmesh.router.requests.model_name import is_form, model_outside_json
+from kvmesh.router.requests.paths import INFERENCE
+from kvmesh.router.requests.request_body import NOT_STANDARD, RequestBody
+from kvmesh.router.requests.request_head import Decoded, Head, decode, with_head
+from kvmesh.router.requests.request_size import SEQUENCES_MAX, later_tokens
+from kvmesh.router.requests.stored_responses import id_in_path
 
 ANSWER_TIMEOUT_S: Final = 1.0
 """The timeout for tokenizing a short prompt. A slower engine is busy, and the client's request is waiting."""

@@ -1,4 +1,4 @@
-"""A router's metrics and access log. `kvmesh.web.metrics` exports the metrics to Prometheus.
+"""A router's metrics and access log. `kvmesh.node.web.metrics` exports the metrics to Prometheus.
 
 No client-chosen string becomes a label: a model counts by name only if an engine has listed it. An engine's counters
 are dropped when it leaves the pool. No I/O except logging.
@@ -13,15 +13,15 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
-from kvmesh.active_rows import ActiveRows
-from kvmesh.histogram import Histogram, RecentHistogram
-from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
+from kvmesh.base.active_rows import ActiveRows
+from kvmesh.base.limits import METRICS_MODELS_MAX, OTHER_MODELS
+from kvmesh.node.scoring.account import SentRequest
+from kvmesh.protocol.histogram import Histogram, RecentHistogram
 from kvmesh.protocol.responses.stats import RequestStats, RoutedEngine
-from kvmesh.router.breaks import Analysis, BreakCounts
-from kvmesh.router.engine import Engine
-from kvmesh.router.pool import SHORT_OF_CPU, EnginePool
-from kvmesh.router.self_check import SelfCheck
-from kvmesh.routing.account import SentRequest
+from kvmesh.router.engines.engine import Engine
+from kvmesh.router.engines.pool import SHORT_OF_CPU, EnginePool
+from kvmesh.router.engines.self_check import SelfCheck
+from kvmesh.router.requests.breaks import Analysis, BreakCounts
 
 BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.175, 0.25, 0.5, 0.75, 1.0, 1.5, 2.5, 5.0, 10.0, 25.0, 60.0, 180.0, 600.0)
 DECISIONS: Final = ("cached", "fetch", "uncached", "disaggregated", "stored_response", "load_only")

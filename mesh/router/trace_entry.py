@@ -14,17 +14,16 @@ from typing import Final
 
 import msgspec
 
+from kvmesh.base.errors import NamespaceError
+from kvmesh.base.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.keys.namespace_set import NamespaceSet
-from kvmesh.limits import CHUNK_TOKENS_DEFAULT
+from kvmesh.node.scoring.account import SentRequest
+from kvmesh.node.scoring.history import KnownPrompt
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.prompt import InferenceRequest, description_of, space_for
 from kvmesh.prompts.content import CHARS_PER_TOKEN
-from kvmesh.prompts.trace_format import VERSION, TraceLine, ids_of_keys, ids_of_text
-from kvmesh.replay.defaults import CHECKPOINT_SHARE
-from kvmesh.router.engine import Attempt, Engine
-from kvmesh.routing.account import SentRequest
-from kvmesh.routing.history import KnownPrompt
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.prompt import InferenceRequest, description_of, space_for
-from kvmesh.transport.errors import NamespaceError
+from kvmesh.prompts.trace_format import CHECKPOINT_SHARE, VERSION, TraceLine, ids_of_keys, ids_of_text
+from kvmesh.router.engines.engine import Attempt, Engine
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 RESPONSE_END_BYTES: Final = 2048

@@ -12,10 +12,10 @@ from collections import deque
 from pathlib import Path
 from typing import IO, Final
 
+from kvmesh.base.errors import SettingsError
+from kvmesh.base.supervisor import supervised_thread
+from kvmesh.base.throttle import ThrottledLog
 from kvmesh.prompts.trace_format import is_trace_start
-from kvmesh.transport.errors import SettingsError
-from kvmesh.transport.supervisor import supervised_thread
-from kvmesh.transport.throttle import ThrottledLog
 
 WRITE_INTERVAL_S: Final = 0.25
 WAITING_LINES_MAX: Final = 4096

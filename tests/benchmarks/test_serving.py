@@ -43,9 +43,9 @@ from benchmarks.serving.traces import Trace, chat_trace
 from benchmarks.serving.ttft_parts import PARTS
 from benchmarks.serving.workloads import AGENT_LOADS, AMPLE_MEMORY, HALF_SPEED, SHORT_PROMPTS, WORKLOADS, client_plan
 from benchmarks.support.figures import Figure, machine
-from kvmesh.fetch import shares
-from kvmesh.replay.model import TracedRequest
-from kvmesh.routing.parameters import RoutingParameters
+from kvmesh.agent.fetch import shares
+from kvmesh.node.scoring.parameters import RoutingParameters
+from kvmesh.tools.replay.model import TracedRequest
 
 HERE = machine()
 PACED = testbed.Testbed(4, testbed.Pace())

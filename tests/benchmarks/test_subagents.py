@@ -10,7 +10,7 @@ import pytest
 from benchmarks.serving import agents
 from benchmarks.serving.agents import AgentReplay, Window
 from benchmarks.serving.subagents import SUBAGENT_SHARE, read_recorded, subagent_window
-from kvmesh.replay.model import TracedRequest
+from kvmesh.tools.replay.model import TracedRequest
 from tests.support.agent_sessions import call, session, subagent
 
 

@@ -12,10 +12,10 @@ import pytest
 
 from benchmarks.support.agents import agents
 from benchmarks.support.throttled_link import throttled
-from kvmesh.answers import transfer
 from kvmesh.cli.entry import main
 from kvmesh.engines import link
 from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.tools.answers import transfer
 from tests.support.ports import free_port
 from tests.support.served_engine import API_KEY, LAYERS, ServedEngine
 from tests.support.waiting import wait_until

@@ -59,7 +59,9 @@ def test_arena_is_excluded_from_core_dumps(backend: str, tmp_path: Path) -> None
         _, b = share(cluster, backend)
         agent = psutil.Process(b.pid)
         wait_until(
-            lambda: not any("kvmesh.node.prefault" in process.cmdline() for process in agent.children()), 30, "prefault"
+            lambda: not any("kvmesh.agent.prefault" in process.cmdline() for process in agent.children()),
+            30,
+            "prefault",
         )
         with kvmesh.connect(b.socket):
             found = [

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.fetch.rates import RATE_LAPSE_S
+from kvmesh.agent.fetch.rates import RATE_LAPSE_S
 from tests.support.content import MIB, chain_of, space_of
 from tests.support.proxied_agents import FAR_S, LATE_S, Node, ProxiedAgents, beside
 from tests.support.waiting import wait_until

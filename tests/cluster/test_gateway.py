@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 import kvmesh
-from kvmesh.units import MIB
+from kvmesh.base.units import MIB
 from tests.mesh.router.site import CachingEngine, plain_template
 from tests.support import sessions
 from tests.support.chunks import SPACE, put

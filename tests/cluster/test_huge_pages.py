@@ -14,13 +14,14 @@ from pathlib import Path
 
 import pytest
 
+from kvmesh.agent import agent
+from kvmesh.base import syscalls
+from kvmesh.base.errors import SettingsError
 from kvmesh.cli.doctor.checks import check_huge_pages
-from kvmesh.node import agent, memory
+from kvmesh.config.settings import AgentSettings
+from kvmesh.node import memory
 from kvmesh.node.memory import HugePages, Memory, huge_pages_now
-from kvmesh.settings import AgentSettings
-from kvmesh.store.arena import Arena
-from kvmesh.transport import syscalls
-from kvmesh.transport.errors import SettingsError
+from kvmesh.protocol.arena import Arena
 from tests.cluster.arena_sharing import BACKENDS, mappings, share
 from tests.support.cluster import Cluster
 

@@ -5,8 +5,8 @@ from contextlib import ExitStack
 import pytest
 
 import kvmesh
+from kvmesh.base.units import MIB
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
-from kvmesh.units import MIB
 from tests.support import content
 from tests.support.cluster import Cluster
 from tests.support.cores import with_cores

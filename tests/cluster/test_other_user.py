@@ -7,7 +7,7 @@ import json
 import pytest
 
 import kvmesh
-from kvmesh.user_key import user_key_path
+from kvmesh.config.user_key import user_key_path
 from tests.support import content
 from tests.support.chunks import SPACE
 from tests.support.cluster import Cluster

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from kvmesh.base.units import MIB
 from kvmesh.protocol import messages
-from kvmesh.units import MIB
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.cluster

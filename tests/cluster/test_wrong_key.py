@@ -8,7 +8,7 @@ import pytest
 
 import kvmesh
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
-from kvmesh.web import guard
+from kvmesh.node.web import guard
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 

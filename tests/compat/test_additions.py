@@ -3,10 +3,10 @@
 import msgspec
 import pytest
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.messages import EntriesRequest, Identity, MeshPing, decode_request
 from kvmesh.protocol import queries
 from kvmesh.transport import codec, frames
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 from kvmesh.transport.nixl.offer import OFFER_VERSION, NixlOffer, _metadata_prefix, parse_offer
 from tests.support.queries import decode_any

@@ -163,7 +163,7 @@ def metric_labels(page):
 def test_metrics_have_their_names_and_labels(manual):
     released = metric_labels(manual / "docs/metrics.md")
     today = metric_labels(old.ROOT / "docs/metrics.md")
-    exported = sources("mesh/web")
+    exported = sources("mesh/node/web")
 
     def is_exported(name):
         return re.search(rf'"(kvmesh_)?{name.removeprefix("kvmesh_")}"', exported)

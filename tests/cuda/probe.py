@@ -5,8 +5,8 @@ from unittest import mock
 
 import torch
 
-from kvmesh.client import cuda, host_regions, registration
-from kvmesh.units import GIB
+from kvmesh.base.units import GIB
+from kvmesh.client.gpu import cuda, host_regions, registration
 from tests.cuda.layer_formats import describe
 from tests.cuda.software_gpu import hollow, streams
 

@@ -3,7 +3,7 @@
 import random
 
 from kvmesh import Namespace
-from kvmesh.units import MIB
+from kvmesh.base.units import MIB
 
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S

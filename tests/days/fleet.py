@@ -15,14 +15,14 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 import kvmesh
+from kvmesh.agent.agent import open_agent
 from kvmesh.client import connection
+from kvmesh.config.settings import AgentSettings, ControllerSettings, RouterSettings
 from kvmesh.node import process
-from kvmesh.node.agent import open_agent
 from kvmesh.node.controller import open_controller
+from kvmesh.node.scoring.loads import AgentLoads
+from kvmesh.node.web.metrics import exposition_text
 from kvmesh.router.process import open_router
-from kvmesh.routing.loads import AgentLoads
-from kvmesh.settings import AgentSettings, ControllerSettings, RouterSettings
-from kvmesh.web.metrics import exposition_text
 from tests.days.engines import engine_environment
 from tests.mesh.engines.sglang import support as sglang
 from tests.support import lockstep

@@ -6,8 +6,8 @@ The pages themselves tell for which requests they were saved (`stamping_engines`
 2. A host loses a page only to an eviction, with a memory that has no disk, or to a purge that may match it and that
    is new to this host. What an engine computes once it has followed the purges is saved.
 
-Requests stay open across purges and faults, and engines outlive their agents. tests/mesh/tiers/cluster_model.py has
-crashes, drains and quotas instead.
+Requests stay open across purges and faults, and engines outlive their agents. tests/mesh/agent/tiers/cluster_model.py
+has crashes, drains and quotas instead.
 """
 
 import functools
@@ -22,8 +22,8 @@ from random import Random
 from unittest import mock
 
 from kvmesh import Mesh
-from kvmesh.node.agent import Agent
-from kvmesh.units import MIB
+from kvmesh.agent.agent import Agent
+from kvmesh.base.units import MIB
 from tests.days.chunks import DAY_S, HOUR_S, problems, purge
 from tests.days.stamping_engines import SHARED, Owner, Purge, StampingSglang, StampingVllm, Stamps
 

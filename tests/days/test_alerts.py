@@ -10,7 +10,7 @@ from collections import defaultdict
 
 import pytest
 
-from kvmesh.units import MIB
+from kvmesh.base.units import MIB
 from tests.days.engines import Sglang, Vllm
 from tests.deploy.support import DEPLOY
 from tests.support.ports import free_port

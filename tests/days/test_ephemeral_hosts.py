@@ -4,8 +4,8 @@ import time
 
 import pytest
 
+from kvmesh.node.purges.log import GONE_KEPT_MAX
 from kvmesh.protocol.queries.purge_log import Custody
-from kvmesh.purge.log import GONE_KEPT_MAX
 from tests.days.chunks import DAY_S, add_hosts, count_held, new_keys, problems, purge, put
 from tests.mesh.cli.fakes import Cli
 

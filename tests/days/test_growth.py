@@ -18,8 +18,8 @@ from statistics import fmean
 import psutil
 import pytest
 
+from kvmesh.base.units import MIB
 from kvmesh.protocol import queries
-from kvmesh.units import MIB
 from tests.days.bounded_tables import BOUNDS, VARYING
 from tests.days.census import cyclic_garbage, table_sizes
 from tests.days.engines import Sglang, Vllm

@@ -4,7 +4,7 @@ import pytest
 
 from kvmesh.engines.purges import PurgeFollower
 from kvmesh.engines.sglang import labels
-from kvmesh.purge.log_file import LogFile
+from kvmesh.node.purges.log_file import LogFile
 from tests.days.purged_traffic import PurgedTraffic
 from tests.days.stamping_engines import HITS_BEFORE_SAVE, StampingSglang, StampingVllm
 

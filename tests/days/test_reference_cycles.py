@@ -15,15 +15,15 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 import kvmesh
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
+from kvmesh.base.errors import ProtocolError, UnreachableError
+from kvmesh.base.units import KIB
+from kvmesh.config.settings import RouterSettings
 from kvmesh.keys.descriptions import namespace_to_json
-from kvmesh.router.connections import open_session
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.server import Proxy
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.settings import RouterSettings
-from kvmesh.transport.errors import ProtocolError, UnreachableError
-from kvmesh.units import KIB
+from kvmesh.node.scoring.prompt_router import PromptRouter
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.http.connections import open_session
+from kvmesh.router.proxy.server import Proxy
 from tests.days.census import cyclic_garbage
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE
@@ -149,8 +149,8 @@ async def post(url, prompt):
 @pytest.mark.parametrize("fault", FAULTS)
 def test_failed_requests_and_health_checks_leave_no_reference_cycles(fault, prompt, roles, monkeypatch):
     if fault is accepts_no_connection:
-        monkeypatch.setattr("kvmesh.router.connections.CONNECT_TIMEOUT_S", 0.02)
-        monkeypatch.setattr("kvmesh.router.tries.HOST_GONE_S", 0.0)
+        monkeypatch.setattr("kvmesh.router.http.connections.CONNECT_TIMEOUT_S", 0.02)
+        monkeypatch.setattr("kvmesh.router.proxy.tries.HOST_GONE_S", 0.0)
 
     async def set_up(stack):
         loads = {node: load_of(role, await fault(stack)) for node, role in zip("ab", roles, strict=True)}

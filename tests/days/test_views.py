@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from kvmesh.active_rows import REPLACEABLE_S
-from kvmesh.fetch.rates import PeerPath
+from kvmesh.agent.fetch.rates import PeerPath
+from kvmesh.base.active_rows import REPLACEABLE_S
+from kvmesh.base.limits import METRICS_MODELS_MAX
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import salted
-from kvmesh.limits import METRICS_MODELS_MAX
 from kvmesh.protocol import queries
 from tests.days.chunks import DAY_S, SPACE, add_hosts, new_keys, purge, put
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvmesh.settings import NodeSettings
+from kvmesh.config.settings import NodeSettings
 from tests.deploy.support import environment_of, settings_of
 
 FIELDS = {"status.podIP": "10.1.0.5", "spec.nodeName": "node-1.example"}

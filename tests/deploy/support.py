@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvmesh.cli import main
-from kvmesh.settings import NodeSettings
+from kvmesh.config.settings import NodeSettings
 
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
@@ -51,7 +51,7 @@ def settings_of(
         patch.setenv("KVMESH_CONFIG", os.devnull)
         for name, value in environment.items():
             patch.setenv(name, value)
-        for module in ("kvmesh.node.agent_process", "kvmesh.node.controller", "kvmesh.router.process"):
+        for module in ("kvmesh.agent.process", "kvmesh.node.controller", "kvmesh.router.process"):
             patch.setitem(sys.modules, module, process)
         assert main(list(arguments)) == 0
     return taken[0]

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.settings import AgentSettings, RouterSettings
-from kvmesh.user_key import user_key_path
+from kvmesh.config.settings import AgentSettings, RouterSettings
+from kvmesh.config.user_key import user_key_path
 from tests.deploy.support import DEPLOY, ROOT, environment_of, settings_of, stages
 
 METADATA = "from setuptools import build_meta; build_meta.prepare_metadata_for_build_wheel('.')"

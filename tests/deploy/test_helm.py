@@ -10,9 +10,9 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from kvmesh.agent import prefault
 from kvmesh.discovery.limits import MAP_ENTRIES_MAX
 from kvmesh.engines.vllm import identity
-from kvmesh.node import prefault
 from kvmesh.node.memory import Memory
 from tests.compat import old
 from tests.deploy.pods import settings

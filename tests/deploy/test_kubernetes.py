@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from kvmesh.config.settings import HTTP_PORT_DEFAULT, AgentSettings, RouterSettings, parse_size
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.sglang import identity as sglang_identity
 from kvmesh.engines.vllm import identity
-from kvmesh.settings import HTTP_PORT_DEFAULT, AgentSettings, RouterSettings, parse_size
-from kvmesh.web.guard import OPEN_PATH, READY_PATH
+from kvmesh.node.web.guard import OPEN_PATH, READY_PATH
 from tests.deploy.pods import FIELDS, settings
 from tests.deploy.support import DEPLOY, environment_of
 

@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from kvmesh.cli.launch.engines import engine_command
-from kvmesh.settings import parse_size
+from kvmesh.config.settings import parse_size
 from tests.deploy.support import DEPLOY, ROOT, environment_of, settings_of
 
 yaml = pytest.importorskip("yaml", reason="PyYAML is not installed: run `make setup`")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.settings import AgentSettings
+from kvmesh.config.settings import AgentSettings
 from tests.deploy.support import DEPLOY, settings_of
 
 UNIT = DEPLOY / "kvmesh-agent.service"

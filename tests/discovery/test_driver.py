@@ -10,11 +10,11 @@ from random import Random
 
 import pytest
 
+from kvmesh.base.errors import ProtocolError, UnreachableError
 from kvmesh.discovery import CALL_PREFIX, Discovery, Identity, Journal, Member, MemberState
 from kvmesh.discovery.journal.server import LONG_POLLS_MAX
 from kvmesh.discovery.messages import Entries, EntriesRequest, decode_answer
 from kvmesh.transport.codec import encode
-from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.memory import MemoryNetwork, MemoryTransport
 from tests.discovery.support import SIZE, SPACE, key
 from tests.support.virtual_time import run_in_virtual_time

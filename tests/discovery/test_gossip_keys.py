@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.discovery.events import Notify
 from kvmesh.discovery.gossip.keys import (
     NO_KEYRING,
@@ -24,7 +25,6 @@ from kvmesh.discovery.gossip.swim.events import SendUserMessage
 from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 from kvmesh.discovery.limits import KEYS_PER_RING_MAX, KEYS_ROUND_S
-from kvmesh.transport.errors import SettingsError
 
 OLD, NEW = b"o" * 32, b"n" * 32
 NAMES = ("a", "b", "c")

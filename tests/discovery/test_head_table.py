@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.gossip.head_table import HeadTable, pack_heads, unpack_heads
 from kvmesh.discovery.head import HEAD_BYTES, Head, node_id
-from kvmesh.transport.errors import ProtocolError
 
 
 def head(name: str = "b", epoch: int = 5, seq: int = 1) -> Head:

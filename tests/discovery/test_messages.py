@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery import Identity
 from kvmesh.discovery.head import HEAD_BYTES, Head, node_id
 from kvmesh.discovery.limits import PEERS_TOLD_MAX
@@ -44,7 +45,6 @@ from kvmesh.discovery.packing import (
     unpack,
 )
 from kvmesh.transport.codec import encode
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import CHUNK_BYTES_MAX, MESH_PROTOCOL_VERSION
 from tests.discovery.support import SIZE, SPACE, key
 

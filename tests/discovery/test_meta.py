@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.gossip.meta import ROLES, Foreign, NodeMeta, decode_meta, public_key_text
 from kvmesh.discovery.limits import NODE_META_BYTES_MAX
-from kvmesh.transport.errors import ProtocolError
 
 KEY = bytes(range(32))
 FACTS = {"host": "n1", "gpus": "8xH100", "cpus": "96", "memory_bytes": "2199023255552", "boot": "b" * 36}

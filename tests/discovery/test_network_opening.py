@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.discovery.gossip.network import GossipNetwork, open_network, opening
 from kvmesh.discovery.gossip.network.opening import PORT_TRIES_MAX
 from kvmesh.discovery.gossip.wire.messages import Endpoint
-from kvmesh.transport.errors import SettingsError
 
 
 def opened(*arguments: Any, **more: Any) -> Endpoint:

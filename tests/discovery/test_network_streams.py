@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from kvmesh.base.units import MIB
 from kvmesh.discovery.gossip.network import open_network, streams
 from kvmesh.discovery.gossip.network.addresses import parse_ip
 from kvmesh.discovery.gossip.swim.events import (
@@ -25,7 +26,6 @@ from kvmesh.discovery.gossip.wire.errors import WireError
 from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, ErrorReply, Ping, UserMessage
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
-from kvmesh.units import MIB
 from tests.discovery.network_support import WAIT_S, NetworkFactory, RecordingNetwork, play, state_of
 from tests.support.lan_streams import StreamEnd
 from tests.support.virtual_time import VirtualClock

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.head import Head
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.publisher import SNAPSHOT_IDLE_S, SNAPSHOTS_AT_ONCE_MAX, Publisher
@@ -23,7 +24,6 @@ from kvmesh.discovery.messages import (
     Stale,
 )
 from kvmesh.discovery.packing import HELD, unpack
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import MESSAGE_BYTES_MAX
 from tests.discovery.support import SIZE, SPACE, key
 

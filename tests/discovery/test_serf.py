@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.gossip.serf import (
     JOIN,
     LAMPORT_TIME_MAX,
@@ -25,7 +26,6 @@ from kvmesh.discovery.gossip.serf import (
     encode_state,
     is_serf,
 )
-from kvmesh.transport.errors import ProtocolError
 
 JOIN_OF_SERF = b"\x01\x82\xa5LTime\x04\xa4Node\xa4ours"
 LEAVE_OF_SERF = b"\x00\x83\xa5LTime\x05\xa4Node\xa4ours\xa5Prune\xc2"

@@ -48,8 +48,9 @@ Fault = tuple[int, str]
 
 
 def _is_described(package: Path) -> bool:
-    """The architecture page has the first two levels of packages, and each engine's."""
-    levels = 3 if package.parts[:2] == ("mesh", "engines") else 2
+    """The architecture page has the first two levels of packages, and the parts of each program."""
+    has_parts = package.parts[0] == "mesh" and package.parent.name in ("agent", "engines", "node", "router", "tools")
+    levels = 3 if has_parts else 2
     return package.parts[0] in PACKAGE_FOLDERS and len(package.parts) <= levels
 
 

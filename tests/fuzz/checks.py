@@ -12,6 +12,7 @@ from __future__ import annotations
 import random
 import tracemalloc
 
+from kvmesh.base.units import MIB
 from kvmesh.discovery.gossip.wire.codec import decode, encode
 from kvmesh.discovery.gossip.wire.errors import WireError
 from kvmesh.discovery.gossip.wire.lzw import decompress
@@ -19,7 +20,6 @@ from kvmesh.discovery.gossip.wire.messages import Message, PushPull
 from kvmesh.discovery.gossip.wire.packet_codec import PacketCodec
 from kvmesh.discovery.gossip.wire.stream_codec import STREAM_BYTES_MAX, StreamCodec
 from kvmesh.discovery.limits import PACKET_BYTES_MAX
-from kvmesh.units import MIB
 
 from .inputs import LABEL, Input, Inputs, Target
 

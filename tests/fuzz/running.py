@@ -18,7 +18,7 @@ from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kvmesh.units import MIB
+from kvmesh.base.units import MIB
 
 from .checks import Checks
 from .inputs import Inputs, Target

@@ -14,8 +14,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from kvmesh.demo.children import Children
-from kvmesh.demo.document import DOCUMENT
+from kvmesh.tools.demo.children import Children
+from kvmesh.tools.demo.document import DOCUMENT
 from tests.support.waiting import wait_until
 
 TEXTS = DOCUMENT.split("\n\n")[2:6]
@@ -33,7 +33,15 @@ class EngineProcess:
 
     def __init__(self, children: Children, prefix: Sequence[str], name: str, model: Path, socket: Path) -> None:
         self.name = name
-        python = (sys.executable, "-m", "kvmesh.demo.engine", str(model), "SmolLM2", str(socket), str(CHUNK_TOKENS))
+        python = (
+            sys.executable,
+            "-m",
+            "kvmesh.tools.demo.engine",
+            str(model),
+            "SmolLM2",
+            str(socket),
+            str(CHUNK_TOKENS),
+        )
         self._process = children.start(f"engine {name}", "-c", _ENTER, *prefix, *python)
 
     def wait_ready(self) -> None:

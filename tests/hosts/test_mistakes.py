@@ -1,7 +1,7 @@
 """The quick start on three hosts, with each network flag of node2 broken in turn: `kvmesh doctor` names the cause.
 
 node1 and the router are set up correctly. An engine is a file server that lists the model, and a client that reports it
-to the agent. tests/mesh/problems has the mistakes that need no second host.
+to the agent. tests/mesh/node/problems has the mistakes that need no second host.
 """
 
 import json

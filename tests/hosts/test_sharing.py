@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import kvmesh
-from kvmesh.demo.children import Children
+from kvmesh.tools.demo.children import Children
 from tests.cluster.views import nodes, states, wait_alive
 from tests.hosts.cables import Cables
 from tests.hosts.engines import TEXTS, EngineProcess, Requests

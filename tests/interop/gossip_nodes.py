@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from kvmesh.base.errors import UnreachableError
 from kvmesh.discovery import CALL_PREFIX, Discovery, Identity, Journal
 from kvmesh.discovery.driver import Gossip
 from kvmesh.discovery.gossip.network import GossipNetwork, open_network
 from kvmesh.discovery.gossip.wire.keyring import Keyring
-from kvmesh.transport.errors import UnreachableError
 from tests.discovery.support import SIZE, SPACE, key
 from tests.support.waiting import wait_until_async
 

@@ -47,8 +47,10 @@ def test_public_api_matches_the_expected_list_and_has_docstrings() -> None:
     [
         ("kvmesh", ["numpy", "zmq", "torch", "msgspec"]),
         ("kvmesh.cli", ["numpy", "zmq", "torch", "transformers", "asyncio"]),
-        ("kvmesh.node.agent_process", ["torch", "transformers", "rich"]),
-        ("kvmesh.node.controller", ["torch", "transformers", "rich"]),
+        ("kvmesh.agent.process", ["torch", "transformers", "rich"]),
+        ("kvmesh.node.controller", ["torch", "transformers", "rich", "kvmesh.agent"]),
+        ("kvmesh.router.process", ["torch", "transformers", "rich", "kvmesh.agent"]),
+        ("kvmesh.client.mesh", ["torch", "kvmesh.agent", "kvmesh.node"]),
     ],
 )
 def test_imports_do_not_load_heavy_dependencies(module: str, absent: list[str]) -> None:

@@ -10,7 +10,7 @@ import pytest
 import kvmesh
 from kvmesh.prompts.body import MESSAGES, RESPONSES
 from kvmesh.protocol.prompt_tags import SGLANG_HEADER
-from kvmesh.router.tagging import TaggedRequest, hinted
+from kvmesh.router.requests.tagging import TaggedRequest, hinted
 from tests.sglang.purges import check_engine_follows_purge, has_followed, stored
 from tests.sglang.servers import SGLang, save_model, text, words
 from tests.support.cluster import Cluster

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import torch
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.sglang import identity
 from kvmesh.engines.sglang.memory import HostPages, copy_page
-from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.sglang.support import host_pool, memory_to_spare, storage_config
 from tests.sglang.host_pools import indexer, keys_only, latent, states, uneven, v4_anchor, v4_paged, v4_states
 

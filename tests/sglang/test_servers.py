@@ -10,8 +10,8 @@ import pytest
 
 from kvmesh.client.controller_client import ControllerClient
 from kvmesh.keys.prompts import prompt_chain
+from kvmesh.node.scoring.loads import LOAD_FRESH_S
 from kvmesh.prompts.body import CHAT, COMPLETIONS, PATHS, RESPONSES
-from kvmesh.routing.loads import LOAD_FRESH_S
 from tests.sglang.servers import PAGE, SGLang, save_model, text, words
 from tests.support.odd_bodies import forms_that_both_serve, post
 from tests.support.proxied_agents import ProxiedAgents

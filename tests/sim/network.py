@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.gossip.swim.events import PacketReceived
 from kvmesh.discovery.gossip.wire.messages import Endpoint, Message
-from kvmesh.transport.errors import ProtocolError
 from tests.sim.event_queue import EventQueue
 
 if TYPE_CHECKING:

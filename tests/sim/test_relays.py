@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from kvmesh.fetch import events
-from kvmesh.fetch.plan import ReadPlan
-from kvmesh.fetch.relay import READER_FRESH_S, RelayTable
+from kvmesh.agent.fetch import events
+from kvmesh.agent.fetch.plan import ReadPlan
+from kvmesh.agent.fetch.relay import READER_FRESH_S, RelayTable
 from tests.sim.event_queue import EventQueue
 
 SIZE, CHUNKS, CHUNK_S, RTT_S = 256 << 10, 64, 0.01, 0.001

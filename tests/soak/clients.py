@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import kvmesh
+from kvmesh.base.errors import KVMeshError
 from kvmesh.keys.namespace import salted
-from kvmesh.transport.errors import KVMeshError
 from tests.support import content
 from tests.support.content import KIB, MIB, chain_of, space_of
 

@@ -6,7 +6,7 @@ from statistics import fmean
 
 import psutil
 
-from kvmesh.units import MIB
+from kvmesh.base.units import MIB
 from tests.soak.account import private_bytes
 
 MEMORY_RATIO_MAX = 1.05

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import itertools
 
-from tests.mesh.tiers.support import held_keys
+from tests.mesh.agent.tiers.support import held_keys
 from tests.steady.hosts import DISK_MEMORIES, EngineHost, have_equal_indexes
 
 VOLUME_MEMORIES = 12 * DISK_MEMORIES

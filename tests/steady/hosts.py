@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from kvmesh.engines.vllm.messages import HeadSlice
-from kvmesh.engines.vllm.scheduler.chains import _tail_space, tail_of
+from kvmesh.engines.vllm.scheduler.lookup.chains import _tail_space, tail_of
 from tests.steady.reference import PlainLru
 from tests.support.long_engine import BLOCK, CHUNK, Layers, LongEngine
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest import mock
 
-from kvmesh.disk.disk import Disk
-from tests.mesh.tiers.drains import slow_link
+from kvmesh.agent.disk.disk import Disk
+from tests.mesh.agent.tiers.drains import slow_link
 from tests.steady.changing_cluster import VOLUME_MEMORIES, ChangingCluster
 from tests.steady.drain_watch import DrainWatch
 from tests.steady.hosts import REFERENCE_SHARE, PromptKeys

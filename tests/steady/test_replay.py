@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from kvmesh.node.agent import Agent
-from tests.mesh.tiers.cluster_model import Cluster
+from kvmesh.agent.agent import Agent
+from tests.mesh.agent.tiers.cluster_model import Cluster
 from tests.steady.hosts import Setup
 from tests.steady.traffic import open_traffic
 from tests.support import lockstep, lockstep_plugin

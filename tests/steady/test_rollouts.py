@@ -14,7 +14,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvmesh.limits import TAIL_TTL_S
+from kvmesh.base.limits import TAIL_TTL_S
 from tests.steady.hosts import Setup
 from tests.steady.rollouts import MEMORY_MOVES_IN_S, PLACES, open_rollout
 from tests.steady.traffic import BrokenRuleError
@@ -129,9 +129,14 @@ def write_whatever_the_age(through, _offer, keys, _now):
         through._disk.offloader.add(key)
 
 
-THROUGH = "kvmesh.migration.receiver.write_through.WriteThrough"
+THROUGH = "kvmesh.agent.migration.receiver.write_through.WriteThrough"
 FAULTS = {
-    "holes count as room": (1, "needless miss", "kvmesh.store.extents.ExtentAllocator.usable_bytes", count_all_holes),
+    "holes count as room": (
+        1,
+        "needless miss",
+        "kvmesh.agent.store.extents.ExtentAllocator.usable_bytes",
+        count_all_holes,
+    ),
     "free memory is not written": (0, "needless miss", f"{THROUGH}.write_behind", lambda *_, **__: None),
     "ages do not count": (9, "false report|hotter victims", f"{THROUGH}._queue_writes", write_whatever_the_age),
 }

@@ -61,10 +61,10 @@ def evict_by_position(room, starts, request):
 
 SCHEDULER = "kvmesh.engines.vllm.scheduler"
 UNDONE = {
-    "compaction": (FULL, "hole", "kvmesh.store.room.RoomMaker._compact", evict_by_position),
-    "short branches, moved": (FULL, "a moved one", "kvmesh.store.chains.BRANCH_SHARE_MAX", 1e-9),
-    "short branches, finished": (HINTS, "do not add up", "kvmesh.store.chains.BRANCH_SHARE_MAX", 1e-9),
-    "hints end with a move": (HINTS, "do not add up", "kvmesh.tiers.hints.TURNS_MAX", 0),
+    "compaction": (FULL, "hole", "kvmesh.agent.store.room.RoomMaker._compact", evict_by_position),
+    "short branches, moved": (FULL, "a moved one", "kvmesh.agent.store.chains.BRANCH_SHARE_MAX", 1e-9),
+    "short branches, finished": (HINTS, "do not add up", "kvmesh.agent.store.chains.BRANCH_SHARE_MAX", 1e-9),
+    "hints end with a move": (HINTS, "do not add up", "kvmesh.agent.tiers.hints.TURNS_MAX", 0),
     "lookups are uses": (FULL, "needless miss", f"{SCHEDULER}.lookups.LookupClient._use", lambda *_: None),
     "superseding": (
         WINDOWS,
@@ -72,7 +72,7 @@ UNDONE = {
         f"{SCHEDULER}.checkpoints.Checkpoints.chain",
         lambda _self, _cache, keys, _live: RequestChain(keys),
     ),
-    "unlinked checkpoints": (WINDOWS, "superseded", "kvmesh.tiers.held_chunks.HeldChunks._link", lambda *_: None),
+    "unlinked checkpoints": (WINDOWS, "superseded", "kvmesh.agent.tiers.held_chunks.HeldChunks._link", lambda *_: None),
     "limited resaves": (SMALL_MEMORY, "saved again", "kvmesh.engines.resaves.ResaveLimit.allows", lambda *_: True),
 }
 """For each cache mechanism: a setup that needs it, the failure expected without it, and the patch that disables it."""

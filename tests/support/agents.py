@@ -11,13 +11,13 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 from typing import Any, TypeVar
 
+from kvmesh.agent.agent import Agent, open_agent
+from kvmesh.agent.prefault import prefault
 from kvmesh.client.mesh import Mesh, connect
+from kvmesh.config.settings import AgentSettings, ControllerSettings
 from kvmesh.discovery.limits import MAP_ENTRIES_MAX
-from kvmesh.node.agent import Agent, open_agent
 from kvmesh.node.controller import open_controller
-from kvmesh.node.prefault import prefault
 from kvmesh.node.process import MeshProcess, OpenTransport
-from kvmesh.settings import AgentSettings, ControllerSettings
 from kvmesh.transport import ChunkSource, Transport
 from kvmesh.transport.interface import CallHandler
 from kvmesh.transport.memory import MemoryNetwork

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from huggingface_hub import close_session, snapshot_download
 
-from kvmesh.demo.model import REPOSITORY, cache_folder
+from kvmesh.tools.demo.model import REPOSITORY, cache_folder
 
 
 def smollm2(folder, *, is_base=False):

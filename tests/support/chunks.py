@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import torch
 
 import kvmesh
+from kvmesh.agent.agent import Agent
 from kvmesh.client.mesh import Mesh
-from kvmesh.node.agent import Agent
 from tests.support.agents import MIB, LocalAgents
 
 SPACE = kvmesh.Namespace(model="m", revision="r", dtype="float32", layers=2, kv_heads=2, head_dim=16, chunk_tokens=16)

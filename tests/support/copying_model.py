@@ -10,7 +10,7 @@ import zlib
 from array import array
 from dataclasses import dataclass
 
-from kvmesh.answers.questions import Answer
+from kvmesh.tools.answers.questions import Answer
 
 MATCHED_TOKENS = 6
 BFLOAT16 = 0.04

@@ -17,8 +17,8 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from kvmesh.router.engine import Attempt
-from kvmesh.web.closing import close_server
+from kvmesh.node.web.closing import close_server
+from kvmesh.router.engines.engine import Attempt
 from tests.support.ports import free_port
 
 

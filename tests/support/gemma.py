@@ -15,7 +15,7 @@ from pathlib import Path
 def gemma(python: str) -> Path:
     """The folder of Gemma 3 270M in float32. On first use, the interpreter `python` dequantizes the installed weights,
     which takes a minute."""
-    from kvmesh.demo.model import cache_folder
+    from kvmesh.tools.demo.model import cache_folder
 
     folder = cache_folder() / "gemma-3-270m"
     if not (folder / "tokenizer.json").is_file():

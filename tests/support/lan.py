@@ -25,13 +25,13 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.discovery.gossip.network.addresses import parse_ip, sockaddr_of
 from kvmesh.discovery.gossip.network.network import GossipNetwork
 from kvmesh.discovery.gossip.network.sockets import OnError, OnPacket, OnStream
 from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 from kvmesh.discovery.limits import PACKET_BYTES_MAX
-from kvmesh.transport.errors import SettingsError
 from tests.support.lan_streams import Stream, StreamEnd
 
 PACKETS_HELD_MAX: Final = 4096

@@ -262,7 +262,7 @@ def _by_address(value: Any) -> Any:
 def wait_until_unregistered() -> None:
     """Wait for the threads that call `cudaHostUnregister` on the shared memory that clients have released. With
     hundreds of registered ranges, the fake CUDA runtime takes seconds."""
-    from kvmesh.client import host_regions
+    from kvmesh.client.gpu import host_regions
 
     if runtime.registered:
         gc.collect()
@@ -272,7 +272,7 @@ def wait_until_unregistered() -> None:
 
 def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
     """Replace `torch.cuda` with a fresh simulated GPU, and reset kvmesh's own CUDA state."""
-    from kvmesh.client import cuda, registration
+    from kvmesh.client.gpu import cuda, registration
 
     counts.clear()
     _streams.clear()
@@ -315,7 +315,7 @@ def use_rocm(
     patch: pytest.MonkeyPatch, sysfs: Path, *, host_bytes: int, host_gpus: int | None, has_limit: bool = True
 ) -> None:
     """Turn the installed GPUs into those of a pod on a host with `host_gpus` AMD GPUs; None if sysfs is hidden."""
-    from kvmesh.client import amd_limit
+    from kvmesh.client.gpu import amd_limit
 
     patch.setattr(torch.version, "hip", "7.2")
     patch.setattr(amd_limit, "host_memory_bytes", lambda: host_bytes)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvmesh.demo.model import download_model
+from kvmesh.tools.demo.model import download_model
 
 
 def real_model() -> Path:

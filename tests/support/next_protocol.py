@@ -7,7 +7,7 @@ from kvmesh.protocol.engine_report import REFUSAL
 
 _RAISED = {
     "mesh": "import kvmesh.transport.limits as limits; limits.MESH_PROTOCOL_VERSION += 1",
-    "socket": "import kvmesh.limits as limits; limits.AGENT_PROTOCOL_VERSION += 1",
+    "socket": "import kvmesh.base.limits as limits; limits.AGENT_PROTOCOL_VERSION += 1",
 }
 _CLI = "import sys; from kvmesh.cli.entry import main; sys.exit(main())"
 

@@ -15,9 +15,10 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvmesh.base import syscalls
+from kvmesh.base.syscalls import MPOL_BIND, MPOL_DEFAULT, MPOL_INTERLEAVE
 from kvmesh.node import memory
-from kvmesh.transport import numa, syscalls
-from kvmesh.transport.syscalls import MPOL_BIND, MPOL_DEFAULT, MPOL_INTERLEAVE
+from kvmesh.transport import numa
 
 MIB = 1 << 20
 

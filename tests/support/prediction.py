@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from kvmesh.cli.explain import predict
-from kvmesh.cli.prompts import TokenizedPrompt
+from kvmesh.cli.flags.prompts import TokenizedPrompt
 from kvmesh.client.mesh import Mesh
 from kvmesh.protocol.queries import LoadQuery
 from kvmesh.protocol.responses.explain import ExplainResponse

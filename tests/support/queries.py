@@ -3,10 +3,10 @@
 import pkgutil
 from importlib import import_module
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.protocol import queries as package
 from kvmesh.protocol.queries.base import Query
 from kvmesh.protocol.queries.calls import decode, tag_in
-from kvmesh.transport.errors import ProtocolError
 
 
 def _subclasses(kind):

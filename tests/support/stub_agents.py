@@ -18,23 +18,23 @@ from typing import Any, Final
 
 import msgspec
 
+from kvmesh.agent.usage.counters import GetRecord, Usage
+from kvmesh.agent.usage.hot_prefixes import PREFIXES_TOLD_MAX
+from kvmesh.config.settings import ControllerSettings
+from kvmesh.cost.estimates import FetchRequest
 from kvmesh.discovery import Identity, Journal
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import LONG_POLL_S
 from kvmesh.discovery.messages import Leave, LeaveAck, MeshPing, MeshPong, decode_request
-from kvmesh.fetch.estimates import FetchRequest
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
 from kvmesh.node.controller import open_controller
 from kvmesh.node.process import MeshProcess
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.views.misses import Miss
 from kvmesh.protocol import queries
 from kvmesh.protocol.reasons import Reason
 from kvmesh.protocol.responses.usage import NodeUsage
-from kvmesh.queries.hot_prefixes import PREFIXES_TOLD_MAX
-from kvmesh.queries.misses import Miss
-from kvmesh.queries.usage import GetRecord, Usage
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.settings import ControllerSettings
 from kvmesh.transport import ChunkSource, Transport, open_zmq
 from kvmesh.transport.codec import encode
 from kvmesh.transport.interface import CallHandler

@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.discovery.gossip.swim.events import (
     PacketReceived,
     PushPullAnswered,
@@ -22,7 +23,6 @@ from kvmesh.discovery.gossip.swim.events import (
     UserMessageReceived,
 )
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, Ping
-from kvmesh.transport.errors import SettingsError
 from tests.discovery.network_support import WAIT_S, NetworkFactory, RecordingNetwork, play, state_of
 from tests.support import lan as lan_module
 from tests.support.lan import Lan

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvmesh.base.units import GIB
 from kvmesh.node.memory import Memory
-from kvmesh.units import GIB
 from tests.support import workers
 from tests.support.cores import with_cores
 from tests.support.isolation import NO_AGENT, isolate_environment

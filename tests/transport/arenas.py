@@ -5,9 +5,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvmesh.store.arena import Arena
+from kvmesh.base.units import MIB
+from kvmesh.protocol.arena import Arena
 from kvmesh.transport.interface import Region
-from kvmesh.units import MIB
 from tests.transport.ends import Chunks, CountedLease
 
 ARENA_BYTES = 512 * MIB

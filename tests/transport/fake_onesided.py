@@ -7,9 +7,9 @@ import asyncio
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from kvmesh.base.errors import ProtocolError, UnreachableError
 from kvmesh.transport.backends import MeshRead
 from kvmesh.transport.counters import Counters
-from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.interface import CancelRead, OnLandings, OnReadEnded, Want
 from kvmesh.transport.onesided.contract import CopyRun, OneSidedBackend
 from kvmesh.transport.onesided.holder import LeaseServer

@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import pytest
 
+from kvmesh.base.units import MIB
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.zmq import router_socket as zmq_port
 from kvmesh.transport.zmq.router_socket import GoneError, RouterSocket, listen
 from kvmesh.transport.zmq.sender import Outbox
 from kvmesh.transport.zmq.zmtp import Buffer
-from kvmesh.units import MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S
 from tests.transport.scripted_peers import GREETING

@@ -13,12 +13,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kvmesh.store.arena import Arena
+from kvmesh.base.units import MIB
+from kvmesh.protocol.arena import Arena
 from kvmesh.transport.interface import Region
 from kvmesh.transport.nixl import nixl_backend as nixl
 from kvmesh.transport.nixl.offer import OFFER_VERSION, NixlOffer
 from kvmesh.transport.onesided.contract import CopyRun
-from kvmesh.units import MIB
 from tests.support.waiting import wait_until, wait_until_async
 
 ADDRESS = "holder:1"

@@ -8,9 +8,9 @@ import contextlib
 import socket
 import threading
 
+from kvmesh.base.units import KIB
 from kvmesh.transport.zmq import sender as zmq_sending
 from kvmesh.transport.zmq.sender import DIRECT_SEND_BYTES_MAX, Outbox, Sender
-from kvmesh.units import KIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S
 

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
+from kvmesh.base.units import MIB
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.frames import Bulk, ReadRequest, decode_at_holder, decode_at_reader, encode_read
 from kvmesh.transport.interface import Want
 from kvmesh.transport.zmq.read_scheduler import ReadScheduler
 from kvmesh.transport.zmq.zmtp import PARTS_PER_MESSAGE_MAX, Buffer
-from kvmesh.units import MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, wants
 

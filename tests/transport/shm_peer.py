@@ -11,10 +11,10 @@ import os
 import signal
 import sys
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.backends import open_transport
 from kvmesh.transport.limits import LEASE_S_MAX
 from kvmesh.transport.onesided.messages import LeaseReply, decode_answer, encode_request, lease_request
-from kvmesh.units import KIB, MIB
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, echo, key, wants
 

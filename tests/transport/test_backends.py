@@ -9,10 +9,11 @@ import asyncio
 
 import pytest
 
+from kvmesh.base.errors import ProtocolError, SettingsError, UnreachableError
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport import backends
 from kvmesh.transport import route_table as peers
 from kvmesh.transport.backends import OFFER_WAIT_BYTES_MIN, MeshTransport, open_transport
-from kvmesh.transport.errors import ProtocolError, SettingsError, UnreachableError
 from kvmesh.transport.interface import Outcome, Region
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 from kvmesh.transport.nixl import nixl_backend as nixl
@@ -23,7 +24,6 @@ from kvmesh.transport.route_table import BACKEND_RETRY_S
 from kvmesh.transport.shm import shm_backend as shm
 from kvmesh.transport.shm.copies import ShmTransfer
 from kvmesh.transport.zmq.transport import open_zmq
-from kvmesh.units import KIB, MIB
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks

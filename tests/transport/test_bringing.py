@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from kvmesh.base.units import MIB
 from kvmesh.transport.interface import Outcome, Slice
-from kvmesh.units import MIB
 from tests.transport.ends import LONG_S, Chunks, collect, key, outcomes, part_of, two, wants
 
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from kvmesh.base.errors import CallerError
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.checksum import checksum
-from kvmesh.transport.errors import CallerError
 from kvmesh.transport.interface import Landing, Outcome, Slice, Want
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, CHUNK_BYTES_MAX, SLICE_RUNS_MAX, SLICES_PER_READ_MAX
-from kvmesh.units import KIB, MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import (
     LONG_S,

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from kvmesh.transport.errors import KVMeshError, ProtocolError, UnreachableError
+from kvmesh.base.errors import KVMeshError, ProtocolError, UnreachableError
+from kvmesh.base.units import KIB
 from kvmesh.transport.limits import MESSAGE_BYTES_MAX
-from kvmesh.units import KIB
 from tests.transport.ends import (
     LONG_S,
     Ends,

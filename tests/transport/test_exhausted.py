@@ -15,8 +15,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from kvmesh.base.errors import PeerError, UnreachableError
 from kvmesh.transport.backends import open_transport
-from kvmesh.transport.errors import PeerError, UnreachableError
 from kvmesh.transport.interface import Region
 from kvmesh.transport.nixl import process_supervisor as nixl_process
 from kvmesh.transport.nixl.process_supervisor import LENGTH, READ, ProcessSupervisor

@@ -16,8 +16,8 @@ import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.units import MIB
 from kvmesh.transport.hashed_buffer import COMPILED, HashedBuffer, PlainHashedBuffer, hashed_buffer
-from kvmesh.units import MIB
 from tests.support.waiting import wait_until
 from tests.transport.ends import LONG_S, pattern
 

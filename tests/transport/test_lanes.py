@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from kvmesh.base.units import MIB
 from kvmesh.transport.checksum import checksum, mask_checksum
 from kvmesh.transport.frames import HELD, Bulk, Item
 from kvmesh.transport.interface import Landing, Outcome, Slice
@@ -19,7 +20,6 @@ from kvmesh.transport.zmq import lanes as module
 from kvmesh.transport.zmq import reads as zmq_reads
 from kvmesh.transport.zmq.lanes import LANE_BYTES_MIN, lane_count
 from kvmesh.transport.zmq.read_scheduler import TURN_BYTES, ReadScheduler
-from kvmesh.units import MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, Ends, key, outcomes, part_of, pattern, wants
 from tests.transport.read_scheduler_driver import Wire, ask, run, sent_bytes, settled

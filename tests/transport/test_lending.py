@@ -13,11 +13,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvmesh.base.errors import ProtocolError
+from kvmesh.base.units import MIB
 from kvmesh.transport.backends import open_transport
 from kvmesh.transport.checksum import checksum, mask_checksum
 from kvmesh.transport.codec import encode
 from kvmesh.transport.counters import Counters
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.frames import CORRUPT_AT_HOLDER, HELD, NOT_HELD, WRONG_SIZE, encode_read
 from kvmesh.transport.interface import Outcome, Slice, Want
 from kvmesh.transport.limits import (
@@ -50,7 +51,6 @@ from kvmesh.transport.onesided.messages import (
     pack_items,
     unpack_items,
 )
-from kvmesh.units import MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, outcomes, pattern

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
+from kvmesh.base.errors import ProtocolError, SettingsError, UnreachableError
+from kvmesh.base.units import MIB
 from kvmesh.transport import memory
-from kvmesh.transport.errors import ProtocolError, SettingsError, UnreachableError
 from kvmesh.transport.interface import Outcome
 from kvmesh.transport.memory import MemoryNetwork
-from kvmesh.units import MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, CountedLease, collect, echo, outcomes, wants
 

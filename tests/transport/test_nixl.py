@@ -22,7 +22,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from kvmesh.transport.errors import ProtocolError, UnreachableError
+from kvmesh.base.errors import ProtocolError, UnreachableError
+from kvmesh.base.units import MIB
 from kvmesh.transport.interface import Region
 from kvmesh.transport.nixl import nixl_backend as nixl
 from kvmesh.transport.nixl.nixl_backend import NIXL_STOP_GRACE_S
@@ -34,7 +35,6 @@ from kvmesh.transport.nixl.offer import (
 )
 from kvmesh.transport.nixl.process_supervisor import environment
 from kvmesh.transport.onesided.contract import CopyRun
-from kvmesh.units import MIB
 from tests.support.waiting import wait_until, wait_until_async
 from tests.transport.nixl_peers import ADDRESS, GOOD, LONG_S, SIZE, Side, freeze, reads, side, slow, state
 

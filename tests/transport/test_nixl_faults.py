@@ -12,9 +12,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvmesh.settings import transports_default
-from kvmesh.transport import numa, route_table, syscalls
-from kvmesh.transport.errors import UnreachableError
+from kvmesh.base import syscalls
+from kvmesh.base.errors import UnreachableError
+from kvmesh.base.units import MIB
+from kvmesh.config.settings import transports_default
+from kvmesh.transport import numa, route_table
 from kvmesh.transport.interface import Outcome, Region, Want
 from kvmesh.transport.nixl import nixl_backend, process_supervisor, settings
 from kvmesh.transport.nixl.nixl_backend import NixlBackend, NixlRemoteArena
@@ -29,7 +31,6 @@ from kvmesh.transport.nixl.process_supervisor import (
 )
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings, active_ports, opened_cards, rdma_cards
 from kvmesh.transport.nixl.status import status_without_nixl
-from kvmesh.units import MIB
 from tests.support.numa import FakeNumaHost, Node
 from tests.support.virtual_time import run_in_virtual_time
 from tests.support.waiting import wait_until_async

@@ -14,15 +14,15 @@ import psutil
 import pytest
 from packaging.requirements import Requirement
 
-from kvmesh.settings import transports_default
-from kvmesh.store.arena import Arena
-from kvmesh.transport.errors import SettingsError
+from kvmesh.base.errors import SettingsError
+from kvmesh.base.units import GIB, MIB
+from kvmesh.config.settings import transports_default
+from kvmesh.protocol.arena import Arena
 from kvmesh.transport.interface import Region
 from kvmesh.transport.nixl import process_supervisor, settings
 from kvmesh.transport.nixl.nixl_backend import NixlBackend, open_nixl
 from kvmesh.transport.nixl.process_supervisor import ChildReady, ProcessSupervisor, environment, frame
 from kvmesh.transport.nixl.settings import NixlSettings, rdma_cards
-from kvmesh.units import GIB, MIB
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until, wait_until_async
 from tests.transport.nixl_peers import LONG_S, OTHER_HOST, slow

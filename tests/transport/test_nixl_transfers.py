@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvmesh.base.units import MIB
 from kvmesh.transport.limits import NIXL_PROBE_BYTES
 from kvmesh.transport.nixl.process_supervisor import (
     ConnectPeer,
@@ -28,7 +29,6 @@ from kvmesh.transport.nixl.transfers import (
     TransferScheduler,
     UncertainError,
 )
-from kvmesh.units import MIB
 
 MEMORY = np.frombuffer(mmap.mmap(-1, 1 << 30), np.uint8)
 """Only the pages that a test touches take memory."""

@@ -13,8 +13,9 @@ from typing import cast
 
 import pytest
 
+from kvmesh.base.errors import UnreachableError
+from kvmesh.base.units import MIB
 from kvmesh.transport.backends import LINKS_PER_READ_MAX, MeshRead
-from kvmesh.transport.errors import UnreachableError
 from kvmesh.transport.interface import CancelRead, OnReadEnded, Outcome, Slice, Want
 from kvmesh.transport.limits import LEASE_CHUNKS_MAX, LEASE_RUNS_MAX, LEASES_PER_READER_MAX, READ_GRACE_S
 from kvmesh.transport.onesided import reader as taking
@@ -28,7 +29,6 @@ from kvmesh.transport.onesided.reader import (
 )
 from kvmesh.transport.slices import runs
 from kvmesh.transport.zmq.transport import ZmqTransport
-from kvmesh.units import MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, key, outcomes, pattern, wants
 from tests.transport.fake_onesided import ADDRESS, FakeTransfer, ReaderAndHolder

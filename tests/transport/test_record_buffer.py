@@ -6,10 +6,10 @@ import threading
 
 import pytest
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.zmq import record_buffer
 from kvmesh.transport.zmq.record_buffer import IDLE_BYTES, LENGTH, RECORD_BYTES_MAX, TAG_BYTES, RecordBuffer
 from kvmesh.transport.zmq.zmtp import ZmtpError
-from kvmesh.units import KIB, MIB
 
 
 @pytest.fixture(params=["compiled", "plain"])

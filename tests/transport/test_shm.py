@@ -19,11 +19,12 @@ import msgspec
 import numpy as np
 import pytest
 
-from kvmesh.transport import syscalls
+from kvmesh.base import syscalls
+from kvmesh.base.errors import ProtocolError, UnreachableError
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.backends import open_transport
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.counters import Counters
-from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.hashed_buffer import HashedBuffer, hashed_buffer
 from kvmesh.transport.interface import Landing, Outcome, Region
 from kvmesh.transport.limits import COPY_ON_LOOP_BYTES_MAX, MESH_PROTOCOL_VERSION
@@ -32,7 +33,6 @@ from kvmesh.transport.onesided.contract import CopyRun
 from kvmesh.transport.shm import shm_backend as shm
 from kvmesh.transport.shm.copies import COPY_STEP_BYTES, ShmTransfer, shares
 from kvmesh.transport.shm.shm_backend import SHM_PEERS_MAX, Hello, ShmBackend, ShmOffer, ShmRemoteArena, Welcome
-from kvmesh.units import KIB, MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, echo, pattern, wants

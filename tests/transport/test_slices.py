@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.interface import Slice
 from kvmesh.transport.slices import extract_slice, run_count
-from kvmesh.units import KIB, MIB
 from tests.transport.ends import pattern
 
 

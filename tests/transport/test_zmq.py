@@ -12,15 +12,15 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
+from kvmesh.base.errors import SettingsError, UnreachableError
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.access import ClusterKeys
-from kvmesh.transport.errors import SettingsError, UnreachableError
 from kvmesh.transport.frames import Answer, decode_at_holder, encode
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION, QUIET_HEARTBEAT_TIMEOUT_S
 from kvmesh.transport.zmq import connection_pool as zmq_links
 from kvmesh.transport.zmq import zmtp
 from kvmesh.transport.zmq.assembly import Assembly
 from kvmesh.transport.zmq.transport import ZmqTransport, open_zmq
-from kvmesh.units import KIB, MIB
 from tests.support.ports import free_port, has_ipv6
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, two, wants

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from kvmesh.transport.errors import ProtocolError
+from kvmesh.base.errors import ProtocolError
 from kvmesh.transport.frames import (
     HELD,
     Answer,

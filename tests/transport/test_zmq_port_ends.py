@@ -10,14 +10,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvmesh.transport.errors import KVMeshError
+from kvmesh.base.errors import KVMeshError
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.frames import Cancel, decode_at_reader, encode, encode_read
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION, READ_WINDOW_BYTES
 from kvmesh.transport.zmq import sender as zmq_sending
 from kvmesh.transport.zmq.router_socket import SEND_QUEUE_BUFFERS, FullError
 from kvmesh.transport.zmq.sender import DIRECT_SEND_BYTES_MAX, Outbox
 from kvmesh.transport.zmq.zmtp import Buffer
-from kvmesh.units import KIB, MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, pattern, wants
 from tests.transport.mesh_ports import HELLO, Node, RawPeer, TrackedBuffer

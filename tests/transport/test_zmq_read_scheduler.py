@@ -10,6 +10,7 @@ import threading
 
 import pytest
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.checksum import checksum, mask_checksum
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.frames import (
@@ -34,7 +35,6 @@ from kvmesh.transport.zmq.read_scheduler import (
     ReadScheduler,
 )
 from kvmesh.transport.zmq.router_socket import FullError, GoneError
-from kvmesh.units import KIB, MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, CountedLease, bytes_of, key, part_of, pattern, wants
 from tests.transport.read_scheduler_driver import Wire, ask, payload_of, read, run, sent_all, sent_bytes, settled

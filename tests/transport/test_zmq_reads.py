@@ -12,6 +12,7 @@ import threading
 import pytest
 import zmq
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.checksum import checksum, mask_checksum
 from kvmesh.transport.frames import (
     CORRUPT_AT_HOLDER,
@@ -32,7 +33,6 @@ from kvmesh.transport.zmq import host_resolver as zmq_names
 from kvmesh.transport.zmq import read_scheduler, zmtp
 from kvmesh.transport.zmq import reads as zmq_reads
 from kvmesh.transport.zmq.zmtp import PARTS_PER_MESSAGE_MAX, STAGE_BYTES
-from kvmesh.units import KIB, MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, key, outcomes, pattern, two, wants
 from tests.transport.scripted_peers import ScriptedPeer, bulk_links, bulk_threads, frames, peer, plain_peer, transport

@@ -17,13 +17,13 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
+from kvmesh.base.units import KIB
 from kvmesh.transport import acceptor
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.limits import HANDSHAKE_TIMEOUT_S, HEADER_BYTES_MAX, HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S
 from kvmesh.transport.zmq import router_socket as zmq_port
 from kvmesh.transport.zmq.router_socket import EVENTS_PER_TURN
 from kvmesh.transport.zmq.zmtp import STAGE_BYTES, message
-from kvmesh.units import KIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S
 from tests.transport.mesh_ports import HELLO, PING, PONG, Clock, Node, RawPeer, always, narrowed

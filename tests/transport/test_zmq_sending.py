@@ -21,10 +21,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.zmq import sender as zmq_sending
 from kvmesh.transport.zmq.sender import BUFFERS_PER_CALL, DIRECT_SEND_BYTES_MAX, TURN_BYTES, Outbox, Sender
 from kvmesh.transport.zmq.zmtp import JOINED_BYTES_MAX, Buffer, message
-from kvmesh.units import KIB, MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, pattern
 from tests.transport.outboxes import (

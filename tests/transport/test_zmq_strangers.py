@@ -12,7 +12,8 @@ import pytest
 import zmq
 import zmq.asyncio
 
-from kvmesh.transport.errors import ProtocolError, UnreachableError
+from kvmesh.base.errors import ProtocolError, UnreachableError
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.frames import (
     HELD,
     Answer,
@@ -40,7 +41,6 @@ from kvmesh.transport.zmq import calls as zmq_calls
 from kvmesh.transport.zmq import server as zmq_serve
 from kvmesh.transport.zmq.read_scheduler import ReadScheduler
 from kvmesh.transport.zmq.transport import open_zmq
-from kvmesh.units import KIB, MIB
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, HangingHandler, collect, key, wants
 from tests.transport.scripted_peers import GREETING, READY, ScriptedPeer, frames, transport

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.demo.model import REPOSITORY
+from kvmesh.tools.demo.model import REPOSITORY
 from tests.support.ports import free_port
 from tests.support.proxied_agents import Node, ProxiedAgents
 from tests.support.waiting import wait_until

@@ -16,7 +16,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from kvmesh.demo.model import cache_folder
+from kvmesh.tools.demo.model import cache_folder
 from tests.vllm import servers
 from tests.vllm.servers import Answer, Server
 

@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import Any
 
 from benchmarks.support.package_path import LINKS
-from kvmesh.demo.model import cache_folder
+from kvmesh.tools.demo.model import cache_folder
 from tests.support.http_errors import ignoring_failure
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until

@@ -4,7 +4,7 @@ from random import Random
 
 from benchmarks.serving.model import tiny_model
 from kvmesh.client.controller_client import ControllerClient
-from tests.mesh.breaks.clients import said, text, tool
+from tests.mesh.prompts.breaks.clients import said, text, tool
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.vllm.fleet import router_of, start

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import kvmesh
 from benchmarks.support.package_path import LINKS
-from kvmesh.demo.model import cache_folder
+from kvmesh.tools.demo.model import cache_folder
 from tests.vllm.servers import PYTHON
 
 PAGE = Path(__file__).parents[2] / "docs/pilot.md"

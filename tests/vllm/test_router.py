@@ -20,7 +20,7 @@ import kvmesh
 from benchmarks.serving.model import tiny_model
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.client.controller_client import ControllerClient
-from kvmesh.routing.loads import LOAD_FRESH_S
+from kvmesh.node.scoring.loads import LOAD_FRESH_S
 from tests.support.chunks import SPACE
 from tests.support.cluster import Cluster, Process
 from tests.support.ports import free_port

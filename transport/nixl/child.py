@@ -31,7 +31,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from kvmesh.transport import syscalls
+from kvmesh.base import syscalls
 from kvmesh.transport.limits import NIXL_PROBE_BYTES
 from kvmesh.transport.nixl.process_supervisor import (
     LENGTH,

@@ -47,7 +47,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from kvmesh.transport.errors import UnreachableError
+from kvmesh.base.errors import UnreachableError
 from kvmesh.transport.interface import Region
 from kvmesh.transport.limits import NIXL_START_S
 from kvmesh.transport.nixl.offer import OFFER_VERSION, NixlOffer, parse_offer

@@ -10,8 +10,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from kvmesh.transport.errors import ProtocolError
-from kvmesh.units import KIB
+from kvmesh.base.errors import ProtocolError
+from kvmesh.base.units import KIB
 
 NIXL_OFFER_BYTES_MAX: Final = 64 * KIB
 NIXL_METADATA_BYTES_MAX: Final = 32 * KIB

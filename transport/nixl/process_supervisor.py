@@ -37,15 +37,16 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from kvmesh.transport import numa, syscalls
+from kvmesh.base import syscalls
+from kvmesh.base.supervisor import supervised_task
+from kvmesh.base.throttle import ThrottledLog
+from kvmesh.base.units import GIB, MIB
+from kvmesh.transport import numa
 from kvmesh.transport.access import is_loopback
 from kvmesh.transport.interface import Region
 from kvmesh.transport.limits import NIXL_START_S
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, PORT_DOWN, NixlSettings, active_ports, has_rdma
 from kvmesh.transport.nixl.status import STARTING, RdmaStatus, explain_failure
-from kvmesh.transport.supervisor import supervised_task
-from kvmesh.transport.throttle import ThrottledLog
-from kvmesh.units import GIB, MIB
 
 NIXL_MESSAGE_BYTES_MAX: Final = 1 * MIB
 """The maximum size of a message between an agent and its NIXL process."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from kvmesh.transport.errors import SettingsError
+from kvmesh.base.errors import SettingsError
 
 NIXL_INSTALL: Final = "pip install --no-deps 'nixl-cu12>=1.5.1,<1.7'"
 NIXL_PLUGINS: Final = ("ucx", "libfabric")

@@ -11,8 +11,8 @@ import resource
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from kvmesh.base.units import MIB
 from kvmesh.transport.nixl.settings import NixlSettings, active_ports, has_rdma, is_nvidia, rdma_cards
-from kvmesh.units import MIB
 
 NIXL_BUFFER_BYTES: Final = 65 * MIB
 """The memory that a NIXL process locks for each NIC, besides the arena. Measured with one Soft-RoCE NIC."""

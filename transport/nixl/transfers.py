@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.limits import NIXL_PROBE_BYTES
 from kvmesh.transport.nixl.process_supervisor import (
     ConnectPeer,
@@ -34,7 +35,6 @@ from kvmesh.transport.nixl.process_supervisor import (
     ToChild,
     TransferEnded,
 )
-from kvmesh.units import KIB, MIB
 
 NIXL_TRANSFER_BYTES_MAX: Final = 4 * MIB
 """The largest single request submitted to NIXL. A request cannot be cancelled, so stopping a transfer waits for it."""

@@ -13,10 +13,10 @@ from concurrent.futures import Executor
 
 import xxhash
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.transport.checksum import checksum, mask_checksum
 from kvmesh.transport.codec import encode
 from kvmesh.transport.counters import Counters
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.frames import CORRUPT_AT_HOLDER, HELD, NOT_HELD
 from kvmesh.transport.interface import ChunkSource, Loan, Slice
 from kvmesh.transport.limits import LEASE_RUNS_MAX

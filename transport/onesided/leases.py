@@ -20,14 +20,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvmesh.transport.errors import PeerError
+from kvmesh.base.errors import PeerError
+from kvmesh.base.tasks import spawn
+from kvmesh.base.units import GIB
 from kvmesh.transport.frames import HELD, NOT_HELD, WRONG_SIZE
 from kvmesh.transport.interface import ChunkSource, Loan, Slice
 from kvmesh.transport.limits import LEASES_PER_READER_MAX
 from kvmesh.transport.loans import lend
 from kvmesh.transport.onesided.messages import LeasedChunk, ReleasedLease, ReleaseRequest, encode_request
-from kvmesh.transport.tasks import spawn
-from kvmesh.units import GIB
 
 LEASES_MAX: Final = 4096
 LEASED_BYTES_PER_READER_MAX: Final = 8 * GIB

@@ -23,8 +23,9 @@ from typing import Annotated, Final, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
+from kvmesh.base.errors import ProtocolError
+from kvmesh.base.units import KIB
 from kvmesh.transport.codec import Decoder, WireMessage, encode
-from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.frames import (
     HELD,
     OUTCOMES,
@@ -43,7 +44,6 @@ from kvmesh.transport.limits import (
     LEASES_PER_READER_MAX,
     READ_WINDOW_BYTES_MIN,
 )
-from kvmesh.units import KIB
 
 OFFER_BYTES_MAX: Final = 64 * KIB
 """The maximum size of one backend's offer (its connection details). NIXL's metadata takes a few KiB."""

@@ -22,9 +22,10 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from kvmesh.base.errors import ProtocolError, UnreachableError
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.checksum import mask_checksum
 from kvmesh.transport.counters import Counters
-from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.frames import HELD, OUTCOMES
 from kvmesh.transport.hashed_buffer import HashedBuffer, hashed_buffer
 from kvmesh.transport.interface import Landing, Outcome, Want
@@ -51,7 +52,6 @@ from kvmesh.transport.onesided.messages import (
 )
 from kvmesh.transport.slices import run_count, runs
 from kvmesh.transport.zmq.lanes import lane_count
-from kvmesh.units import KIB, MIB
 
 LEASE_RENEW_S: Final = LEASE_S_MAX / 2
 """A reader that is still copying renews its lease this long after it requested it."""

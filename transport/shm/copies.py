@@ -17,11 +17,11 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
 from typing import Final
 
-from kvmesh.transport.errors import UnreachableError
+from kvmesh.base.errors import UnreachableError
+from kvmesh.base.units import MIB
 from kvmesh.transport.hashed_buffer import hashed_buffer
 from kvmesh.transport.limits import COPY_ON_LOOP_BYTES_MAX, COPY_THREADS
 from kvmesh.transport.onesided.contract import CopyRun, Transfer
-from kvmesh.units import MIB
 
 COPY_STEP_BYTES: Final = 4 * MIB
 """The number of bytes copied and hashed in one step. Cancellation is checked between steps."""

@@ -34,10 +34,10 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from kvmesh.transport import syscalls
+from kvmesh.base import syscalls
+from kvmesh.base.errors import ProtocolError, UnreachableError
 from kvmesh.transport.acceptor import Acceptor
 from kvmesh.transport.counters import Counters
-from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.interface import Region
 from kvmesh.transport.limits import HANDSHAKE_TIMEOUT_S, MESH_PROTOCOL_VERSION
 from kvmesh.transport.onesided.contract import CopyRun, OneSidedBackend, RemoteArena

@@ -24,7 +24,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from kvmesh.transport import supervisor
+from kvmesh.base import supervisor
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.zmq.connection_pool import CONNECTIONS_PER_PEER_MAX, ConnectionPool, PeerConnection
 from kvmesh.transport.zmq.host_resolver import HostResolver

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
-from kvmesh.transport.errors import UnreachableError
+from kvmesh.base.errors import UnreachableError
 from kvmesh.transport.hashed_buffer import HashedBuffer
 from kvmesh.transport.limits import (
     CONNECT_TIMEOUT_S,

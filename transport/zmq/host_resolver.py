@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvmesh.transport.errors import UnreachableError
+from kvmesh.base.errors import UnreachableError
 
 NAMES_AT_ONCE_MAX: Final = 8
 """The most concurrent DNS lookups."""

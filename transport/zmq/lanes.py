@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final
 
+from kvmesh.base.units import MIB
 from kvmesh.transport.interface import Landing, Want
 from kvmesh.transport.limits import READ_GRACE_S
 from kvmesh.transport.zmq.bulk_thread import BulkThread
 from kvmesh.transport.zmq.reads import REPORT_S_MAX, BulkRead, report_interval_s
-from kvmesh.units import MIB
 
 LANES_MAX: Final = 8
 """The most receiving threads. With 16, contention for the GIL cost more than the threads gained."""

@@ -21,6 +21,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from typing import Final
 
+from kvmesh.base.units import MIB
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.frames import ReadRequest, WantedList
 from kvmesh.transport.interface import ChunkSource
@@ -38,7 +39,6 @@ from kvmesh.transport.loans import LoansOut
 from kvmesh.transport.zmq.packer import Packer
 from kvmesh.transport.zmq.router_socket import FullError, GoneError
 from kvmesh.transport.zmq.zmtp import Buffer
-from kvmesh.units import MIB
 
 FRAMES_PER_WINDOW: Final = 16
 """A frame is at most 1/16 of the window, so that several are in flight at once. Frames of 4 MiB made a single read 3 to

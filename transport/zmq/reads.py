@@ -21,8 +21,9 @@ from collections.abc import Callable, Iterable, Sequence, Sized
 from dataclasses import dataclass, field
 from typing import Final
 
+from kvmesh.base.errors import UnreachableError
+from kvmesh.base.units import KIB
 from kvmesh.transport.counters import Counters
-from kvmesh.transport.errors import UnreachableError
 from kvmesh.transport.frames import (
     Bulk,
     Cancel,
@@ -48,7 +49,6 @@ from kvmesh.transport.limits import (
 from kvmesh.transport.zmq.assembly import Assembly
 from kvmesh.transport.zmq.connection_pool import ConnectionPool, PeerConnection
 from kvmesh.transport.zmq.zmtp import FirstFrame, NextFrame, ZmtpError
-from kvmesh.units import KIB
 
 log = logging.getLogger(__name__)
 

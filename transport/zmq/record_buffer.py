@@ -15,9 +15,9 @@ from typing import Final
 
 import numpy as np
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.zmq.socket_calls import RECEIVE
 from kvmesh.transport.zmq.zmtp import STAGE_BYTES, ZmtpError
-from kvmesh.units import KIB, MIB
 
 LENGTH: Final = struct.Struct(">I")
 TAG_BYTES: Final = 16

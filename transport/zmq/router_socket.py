@@ -23,17 +23,17 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from kvmesh.base.errors import SettingsError
+from kvmesh.base.units import KIB
 from kvmesh.transport.acceptor import Acceptor
 from kvmesh.transport.access import ClusterKeys, is_loopback
 from kvmesh.transport.counters import Counters
-from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S
 from kvmesh.transport.zmq.connection_pool import OPTIONS
 from kvmesh.transport.zmq.handshake import Null
 from kvmesh.transport.zmq.message_connection import MessageConnection
 from kvmesh.transport.zmq.sender import Outbox, Plaintext, Sender
 from kvmesh.transport.zmq.zmtp import COMMAND, Buffer, RefusedError, ZmtpError, frame_header, message
-from kvmesh.units import KIB
 
 if TYPE_CHECKING:
     from kvmesh.transport.zmq.secure import CurveServer

@@ -25,11 +25,11 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from kvmesh.transport import supervisor
+from kvmesh.base import supervisor
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.limits import FRAME_BYTES_DEFAULT, HEADER_BYTES_MAX, READ_WINDOW_BYTES
 from kvmesh.transport.zmq.socket_calls import SEND
 from kvmesh.transport.zmq.zmtp import Buffer, RecordCipher
-from kvmesh.units import KIB, MIB
 
 DIRECT_SEND_BYTES_MAX: Final = FRAME_BYTES_DEFAULT + HEADER_BYTES_MAX
 """The event loop sends up to this many bytes of a read directly, if the connection has nothing queued. That takes half

@@ -16,9 +16,9 @@ from collections import Counter
 from concurrent.futures import Executor
 from typing import Final
 
+from kvmesh.base.errors import KVMeshError, ProtocolError
 from kvmesh.transport.access import Access, ClusterKeys
 from kvmesh.transport.counters import Counters
-from kvmesh.transport.errors import KVMeshError, ProtocolError
 from kvmesh.transport.frames import (
     Answer,
     Call,

@@ -32,6 +32,7 @@ from typing import Final, Literal, Protocol
 import msgspec
 import numpy as np
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport.limits import (
     FRAME_BYTES_MAX,
     HANDSHAKE_TIMEOUT_S,
@@ -41,7 +42,6 @@ from kvmesh.transport.limits import (
     QUIET_HEARTBEAT_INTERVAL_S,
     QUIET_HEARTBEAT_TIMEOUT_S,
 )
-from kvmesh.units import KIB, MIB
 
 STAGE_BYTES: Final = 8 * KIB
 """The size of a connection's staging buffer, which receives headers and commands. It exceeds `HEADER_BYTES_MAX`."""

@@ -20,7 +20,8 @@ from unittest import mock
 import torch
 
 from benchmarks.support.agents import agents
-from kvmesh.client import checksums, cuda, registration
+from kvmesh.client import checksums
+from kvmesh.client.gpu import cuda, registration
 from kvmesh.engines.vllm.worker import load_stream, paged_cache, staging
 from kvmesh.engines.vllm.worker.gpu_blocks import GpuBlocks
 from tests.support.ports import free_port

@@ -9,9 +9,9 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
+from kvmesh.base.throttle import Throttle
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.limits import WIRE_WARNING_INTERVAL_S
-from kvmesh.transport.throttle import Throttle
 
 _log = logging.getLogger("kvmesh.discovery")
 ADVICE: Final = {

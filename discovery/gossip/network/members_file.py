@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote
 
+from kvmesh.base.private_file import replace_private
+from kvmesh.base.units import KIB
 from kvmesh.discovery.gossip.network.addresses import parse_endpoint
-from kvmesh.discovery.gossip.private_file import replace_private
 from kvmesh.discovery.gossip.swim.events import NamedEndpoint
 from kvmesh.discovery.gossip.wire.messages import Endpoint, format_endpoint
 from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX
-from kvmesh.units import KIB
 
 _NAME_PREFIX: Final = "# name "
 MEMBERS_FILE_BYTES_MAX: Final = 64 * KIB

@@ -15,6 +15,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
+from kvmesh.base.tasks import spawn
 from kvmesh.discovery.events import GossipAction, GossipEvent
 from kvmesh.discovery.gossip.network.addresses import parse_port, printable_endpoint
 from kvmesh.discovery.gossip.network.counters import FaultLog, NetworkCounters
@@ -38,7 +39,6 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Endpoint, format_endpoint
 from kvmesh.discovery.gossip.wire.packet_codec import PacketCodec, overhead_bytes
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
-from kvmesh.transport.tasks import spawn
 
 SEED_ADDRESSES_MAX: Final = 1024
 """The maximum number of addresses to use from the DNS lookup of one seed."""

@@ -9,13 +9,13 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.discovery.gossip.network.addresses import endpoint_of, parse_endpoint, parse_ip
 from kvmesh.discovery.gossip.network.network import GossipNetwork
 from kvmesh.discovery.gossip.network.sockets import SocketCarrier
 from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 from kvmesh.discovery.limits import STREAM_BACKLOG
-from kvmesh.transport.errors import SettingsError
 
 PORT_TRIES_MAX: Final = 16
 """The maximum number of attempts to find an ephemeral port that is free for both UDP and TCP."""

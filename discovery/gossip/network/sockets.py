@@ -18,11 +18,11 @@ from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 from typing import Final
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.discovery.gossip.network.addresses import endpoint_of, sockaddr_of
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 from kvmesh.discovery.limits import PACKET_BYTES_MAX, STREAM_BACKLOG
 from kvmesh.transport.limits import ACCEPT_RETRY_S
-from kvmesh.units import KIB, MIB
 
 PACKETS_PER_TURN: Final = 64
 """How many packets are read before yielding to timers and streams."""

@@ -18,6 +18,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from kvmesh.base.tasks import spawn
+from kvmesh.base.units import MIB
 from kvmesh.discovery.events import GossipEvent
 from kvmesh.discovery.gossip.network.addresses import is_routable, printable_endpoint
 from kvmesh.discovery.gossip.network.counters import ADVICE, FaultLog
@@ -37,8 +39,6 @@ from kvmesh.discovery.gossip.swim.events import (
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, ErrorReply, Message, Ping, PushPull, UserMessage
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
-from kvmesh.transport.tasks import spawn
-from kvmesh.units import MIB
 
 STREAM_SERVE_TIMEOUT_S: Final = 10.0
 """The timeout for a whole incoming stream: request and response."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple, TypeVar
 
+from kvmesh.base.units import KIB
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.gossip.wire.messages import (
     Ack,
@@ -49,7 +50,6 @@ from kvmesh.discovery.gossip.wire.values import (
 )
 from kvmesh.discovery.limits import NODE_META_BYTES_MAX
 from kvmesh.transport.limits import REFUSAL_CHARS_MAX
-from kvmesh.units import KIB
 
 ACK_PAYLOAD_BYTES_MAX: Final = 1 * KIB
 """The limit on an ack's application payload. Serf's network coordinates take about 150 bytes."""

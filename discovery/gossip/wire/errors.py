@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from kvmesh.transport.errors import ProtocolError
+from kvmesh.base.errors import ProtocolError
 
 
 class Cause(enum.StrEnum):

@@ -26,13 +26,13 @@ from typing import Final
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from kvmesh.discovery.gossip.private_file import replace_private
+from kvmesh.base.errors import SettingsError
+from kvmesh.base.private_file import replace_private
+from kvmesh.base.text import decode_text
+from kvmesh.base.units import KIB
 from kvmesh.discovery.limits import KEYS_PER_RING_MAX
-from kvmesh.discovery.text import decode_text
 from kvmesh.transport.access import READER_PREFIX
-from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.redaction import redacted_value
-from kvmesh.units import KIB
 
 KEY_FILE_BYTES_MAX: Final = 16 * KIB
 

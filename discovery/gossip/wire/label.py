@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.gossip.wire.messages import Kind
 from kvmesh.discovery.limits import LABEL_BYTES_MAX
-from kvmesh.transport.errors import SettingsError
 
 HEADER_BYTES: Final = 2
 

@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Generator
 from typing import Final, TypeVar
 
+from kvmesh.base.units import MIB
 from kvmesh.discovery.gossip.wire import codec, compression, label, security
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.gossip.wire.keyring import Keyring
@@ -27,7 +28,6 @@ from kvmesh.discovery.gossip.wire.messages import Kind, Message, PushedNode, Pus
 from kvmesh.discovery.gossip.wire.values import UINT32_MAX, Fields, first_map, flag, number, pack, take
 from kvmesh.discovery.limits import LABEL_BYTES_MAX
 from kvmesh.transport.limits import PEERS_MAX
-from kvmesh.units import MIB
 
 STREAM_BYTES_MAX: Final = 8 * MIB
 """The limit on a stream's message, before and after decompression. memberlist allows 20 MiB, but decompression blocks

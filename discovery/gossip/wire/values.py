@@ -17,10 +17,10 @@ from typing import Any, Final
 
 import msgpack
 
+from kvmesh.base.units import KIB
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.limits import NAME_BYTES_MAX
 from kvmesh.transport.limits import REFUSAL_CHARS_MAX
-from kvmesh.units import KIB
 
 GOSSIP_MAP_BYTES_MAX: Final = 4 * KIB
 """The size limit on one message's msgpack map. kvmesh's maps are below 1 KiB, but a newer peer may send more fields."""

@@ -7,17 +7,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvmesh.addresses import bind_address
+from kvmesh.base.errors import CallerError, SettingsError, UnreachableError
 from kvmesh.cli.doctor import probe
 from kvmesh.cli.doctor.disks import check_file_system, check_folder
 from kvmesh.cli.doctor.endpoints import why_taken
 from kvmesh.cli.doctor.finding import Finding
 from kvmesh.client.engine_api import Engine
+from kvmesh.config.addresses import bind_address
+from kvmesh.config.settings import GOSSIP_PORT_DEFAULT, AgentSettings, has_slots, parse_address, parse_disk
+from kvmesh.config.user_key import user_key_for
 from kvmesh.discovery.gossip.visitor import TIMEOUT_S
 from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint
-from kvmesh.settings import GOSSIP_PORT_DEFAULT, AgentSettings, has_slots, parse_address, parse_disk
-from kvmesh.transport.errors import CallerError, SettingsError, UnreachableError
-from kvmesh.user_key import user_key_for
 
 SEEDS_PROBED_MAX: Final = 3
 

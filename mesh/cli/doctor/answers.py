@@ -1,4 +1,4 @@
-"""``kvmesh doctor --answers``: runs the trials of `kvmesh.answers`, and shows their progress and results."""
+"""``kvmesh doctor --answers``: runs the trials of `kvmesh.tools.answers`, and shows their progress and results."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from kvmesh.answers.pairs import Pair, default_pairs, named_pair, not_reading
-from kvmesh.answers.replicas import Agents, Replica
-from kvmesh.answers.rounds import Row, cross_checks, odd_replicas, try_pairs
-from kvmesh.answers.verdict import Verdict
-from kvmesh.cli.options import API_KEY
-from kvmesh.cli.output import Column, human_duration, print_json, print_line, print_note, print_table, wrapped
+from kvmesh.base.wording import counted, listed
+from kvmesh.cli.flags.options import API_KEY
+from kvmesh.cli.output.printing import Column, human_duration, print_json, print_line, print_note, print_table, wrapped
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.client.controller_client import ControllerClient
-from kvmesh.wording import counted, listed
+from kvmesh.tools.answers.pairs import Pair, default_pairs, named_pair, not_reading
+from kvmesh.tools.answers.replicas import Agents, Replica
+from kvmesh.tools.answers.rounds import Row, cross_checks, odd_replicas, try_pairs
+from kvmesh.tools.answers.verdict import Verdict
 
 EXIT_CODES: Final[dict[Verdict, int]] = {"passed": 0, "failed": 1, "not_proven": 2}
 PATH_NAMES: Final = {"disk": "chunks from a disk", "decode": "chunks saved while decoding"}

@@ -7,13 +7,13 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from kvmesh.agent.disk.mounts import MOUNTS, mount_of
+from kvmesh.agent.disk.slots import count_slots
+from kvmesh.agent.disk.volume import FOLDER
+from kvmesh.base.units import GIB
+from kvmesh.base.wording import counted
 from kvmesh.cli.doctor.finding import Finding
-from kvmesh.disk.mounts import MOUNTS, mount_of
-from kvmesh.disk.slots import count_slots
-from kvmesh.disk.volume import FOLDER
-from kvmesh.settings import has_slots
-from kvmesh.units import GIB
-from kvmesh.wording import counted
+from kvmesh.config.settings import has_slots
 
 OLD_NFS: Final = "NFS before 4.2 cannot reserve space, so it can fill up later"
 NO_RESERVATION: Final = {

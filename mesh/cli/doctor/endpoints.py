@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvmesh.cli.doctor.finding import Finding
-from kvmesh.settings import is_loopback
+from kvmesh.config.settings import is_loopback
 
 
 @dataclass(frozen=True, slots=True)

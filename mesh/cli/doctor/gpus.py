@@ -13,16 +13,16 @@ from typing import Final
 
 import torch
 
+from kvmesh.base.errors import KVMeshError
+from kvmesh.base.units import GIB
+from kvmesh.base.version import __version__
 from kvmesh.cli.bench import start_agent
 from kvmesh.cli.doctor.finding import Finding
-from kvmesh.client import amd_limit, cuda, registration
+from kvmesh.client.gpu import amd_limit, cuda, registration
+from kvmesh.client.gpu.pinned_arena import PinnedArena
 from kvmesh.client.mesh import Mesh, connect
-from kvmesh.client.pinned_arena import PinnedArena
-from kvmesh.demo.children import Children
 from kvmesh.engines.vllm.worker.gpu_check import CopyPair, Shape, wrong_bytes
-from kvmesh.transport.errors import KVMeshError
-from kvmesh.units import GIB
-from kvmesh.version import __version__
+from kvmesh.tools.demo.children import Children
 
 SHAPE = Shape("70B, tensor-parallel 8", 80, 1, 512)
 """Gives chunks of 10 MiB, so that each chunk spans two separately registered (pinned) regions of host memory."""

@@ -6,13 +6,13 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from kvmesh.addresses import reachable_address
+from kvmesh.base.errors import KVMeshError
 from kvmesh.cli.doctor.endpoints import why_taken
 from kvmesh.cli.doctor.finding import Finding
 from kvmesh.cli.doctor.host import DEV_SHM
 from kvmesh.cli.doctor.running import check_running
 from kvmesh.client.controller_client import ControllerClient, WrongKeyError
-from kvmesh.transport.errors import KVMeshError
+from kvmesh.config.addresses import reachable_address
 
 AGENT_ADDRESSES: Final = ("agent", "mesh port", "gossip port", "other machines")
 AGENT_RESOURCES: Final = (

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvmesh.limits import ARENA_BYTES_DEFAULT
+from kvmesh.base.limits import ARENA_BYTES_DEFAULT
+from kvmesh.base.units import GIB, MIB
+from kvmesh.base.wording import size_text
 from kvmesh.node.host import gpu_memory_bytes
 from kvmesh.node.memory import host_memory_now, huge_pages_now
-from kvmesh.units import GIB, MIB
-from kvmesh.wording import size_text
 
 PER_GPU_BYTE: Final = 1.6
 """The cache should be twice the GPUs' KV cache. That is unknown until the engine has started, but takes at most about

@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvmesh.cli.files import read_text
-from kvmesh.transport.errors import SettingsError
+from kvmesh.base.errors import SettingsError
+from kvmesh.cli.inputs.files import read_text
 from kvmesh.transport.redaction import HIDDEN, redacted
 
 _SECRET_FLAG: Final = re.compile(r"--[\w-]*(key|token|password|secret)$")

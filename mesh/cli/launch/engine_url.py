@@ -20,15 +20,15 @@ from urllib.parse import urlsplit
 import msgspec
 import psutil  # type: ignore[import-untyped]
 
-from kvmesh.addresses import join_host_port
+from kvmesh.base.errors import AgentUnavailableError, CallerError, KVMeshError, UnreachableError
 from kvmesh.cli.launch.engines import EngineCommand
 from kvmesh.cli.launch.host_agent import DETACH, is_alive
-from kvmesh.cli.output import print_note
+from kvmesh.cli.output.printing import print_note
 from kvmesh.client.engine_api import Engine, RejectedError
 from kvmesh.client.mesh import connect
+from kvmesh.config.addresses import join_host_port
+from kvmesh.node.scoring.node_load import EngineStatus
 from kvmesh.protocol.queries import LoadQuery
-from kvmesh.routing.node_load import EngineStatus
-from kvmesh.transport.errors import AgentUnavailableError, CallerError, KVMeshError, UnreachableError
 
 WILDCARDS: Final = ("", "0.0.0.0", "::")  # noqa: S104
 CHECK_INTERVAL_S: Final = 1.0

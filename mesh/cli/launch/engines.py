@@ -12,8 +12,8 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.cli.launch.command_line import CommandLine, read_settings
-from kvmesh.transport.errors import SettingsError
 
 VLLM_CONNECTOR: Final = {"kv_connector": "MeshConnector", "kv_connector_module_path": "kvmesh.engines.vllm"}
 VLLM_SHUTDOWN_S: Final = 300

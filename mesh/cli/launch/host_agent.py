@@ -21,12 +21,12 @@ from typing import Any, Final
 
 import psutil  # type: ignore[import-untyped]
 
-from kvmesh.addresses import bind_address, reachable_address
+from kvmesh.base.errors import AgentUnavailableError, KVMeshError, SettingsError
 from kvmesh.cli.doctor.endpoints import why_taken
 from kvmesh.client.controller_client import ControllerClient
+from kvmesh.config.addresses import bind_address, reachable_address
+from kvmesh.config.settings import HTTP_PORT_DEFAULT, AgentSettings
 from kvmesh.node.memory import OWN_GROUPS, read_text
-from kvmesh.settings import HTTP_PORT_DEFAULT, AgentSettings
-from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, SettingsError
 
 STOP_POLL_S: Final = 0.05
 DETACH: Final = ("/bin/sh", "-c", '"$@" &', "sh")

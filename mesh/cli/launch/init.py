@@ -10,12 +10,19 @@ from typing import Annotated, Final
 
 import typer
 
+from kvmesh.base.errors import SettingsError
+from kvmesh.cli.flags.options import AsJson
 from kvmesh.cli.gossipkeys import write_new
-from kvmesh.cli.options import AsJson
-from kvmesh.cli.output import print_json, print_line, print_note
-from kvmesh.config_file import HOST_CONFIG, user_config
-from kvmesh.settings import GOSSIP_PORT_DEFAULT, MEMBERSHIPS, parse_address, parse_seeds, parse_size, split_addresses
-from kvmesh.transport.errors import SettingsError
+from kvmesh.cli.output.printing import print_json, print_line, print_note
+from kvmesh.config.file import HOST_CONFIG, user_config
+from kvmesh.config.settings import (
+    GOSSIP_PORT_DEFAULT,
+    MEMBERSHIPS,
+    parse_address,
+    parse_seeds,
+    parse_size,
+    split_addresses,
+)
 
 KEY_NAME: Final = "cluster.key"
 HEADING: Final = "# The same file on every host. It takes the flags of `kvmesh agent` and `router` by name.\n"

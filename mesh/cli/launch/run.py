@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvmesh.cli.node_flags import AgentNodeFlags, Config
-from kvmesh.cli.options import AgentSocket, AsJson, ConfigFile, agent_socket, is_given, is_typed
-from kvmesh.cli.output import human_bytes, print_json, print_line, print_note
+from kvmesh.base.errors import KVMeshError, SettingsError
+from kvmesh.cli.flags.node_flags import AgentNodeFlags, Config
+from kvmesh.cli.flags.options import AgentSocket, AsJson, ConfigFile, agent_socket, is_given, is_typed
+from kvmesh.cli.output.printing import human_bytes, print_json, print_line, print_note
 from kvmesh.cli.processes import AgentFlags
-from kvmesh.settings import AgentSettings, is_loopback, parse_address, parse_url, socket_default
-from kvmesh.transport.errors import KVMeshError, SettingsError
+from kvmesh.config.settings import AgentSettings, is_loopback, parse_address, parse_url, socket_default
 
 if TYPE_CHECKING:
     from kvmesh.cli.launch.engines import EngineCommand
@@ -48,10 +48,10 @@ def run(
     of the available memory. It outlives the engine: `kvmesh stop` ends it. Under systemd and Kubernetes, no agent is
     started.
     """
+    from kvmesh.agent.sessions.socket_file import listens
     from kvmesh.cli.launch.command_line import shell_line, without_secrets
     from kvmesh.cli.launch.engine_url import start_check
     from kvmesh.cli.launch.engines import engine_command
-    from kvmesh.sessions.socket_file import listens
 
     if command and shutil.which(command[0]) is None:
         raise SettingsError(f"there is no program {command[0]}: activate the engine's environment")
@@ -87,8 +87,8 @@ def run(
 
 def _ensure_agent(context: typer.Context, settings: AgentSettings, config: Path | None) -> str | None:
     """Start the agent if this command should. Returns the path of its log if it has."""
+    from kvmesh.agent.sessions.socket_file import listens
     from kvmesh.cli.launch import host_agent
-    from kvmesh.sessions.socket_file import listens
 
     if manager := host_agent.service_manager():
         if not listens(settings.socket):
@@ -173,8 +173,8 @@ def _complete(engine: EngineCommand, settings: AgentSettings, *, is_url_given: b
 def _place_in_cluster(settings: AgentSettings) -> tuple[str, list[str]]:
     """The IP address at which the cluster reaches this process, and the engine URLs that its agent knows."""
     import kvmesh
-    from kvmesh.addresses import advertised_address, bind_address
     from kvmesh.cli.launch.host_agent import service_manager
+    from kvmesh.config.addresses import advertised_address, bind_address
 
     if service_manager() == "Kubernetes":  # each pod has its own address
         addresses = (advertised_address(settings.join, is_v6=is_v6) for is_v6 in (False, True))

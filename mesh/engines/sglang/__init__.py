@@ -38,7 +38,7 @@ docs/sglang.md says how to use it, and what works.
 
 from typing import TYPE_CHECKING, Any
 
-from kvmesh.extras import needs
+from kvmesh.base.extras import needs
 
 if TYPE_CHECKING:
     from kvmesh.engines.sglang.storage import MeshStorage

@@ -17,7 +17,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from kvmesh.settings import state_dir_default
+from kvmesh.config.settings import state_dir_default
 
 
 class _Stored(msgspec.Struct):

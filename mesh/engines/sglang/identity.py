@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from kvmesh.base.errors import UnsupportedModelError
+from kvmesh.config.settings import parse_url
 from kvmesh.engines import format_variables
 from kvmesh.engines.foreign_code import code_fingerprint, model_code, package_code
 from kvmesh.engines.gpu_type import compute_capability
@@ -29,8 +31,6 @@ from kvmesh.engines.sglang.memory import DEEPSEEK_V4, HostPages
 from kvmesh.engines.weights import adapter_fingerprint, config_fingerprint, local_model_path, weights_fingerprint
 from kvmesh.keys.namespace import DTYPE_BYTES, Namespace, TensorSpec
 from kvmesh.keys.prompts import SGLANG_LAYOUT
-from kvmesh.settings import parse_url
-from kvmesh.transport.errors import UnsupportedModelError
 
 KV = "kv"
 """SGLang's name of the pool that every model has. There may be others: for the keys of an indexer, the cache of a draft

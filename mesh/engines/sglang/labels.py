@@ -25,12 +25,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
+from kvmesh.base.errors import NamespaceError
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.label_sets import UNKNOWN, UNREADABLE_LABEL, LabelSet, label_set
 from kvmesh.keys.prompts import page_names
 from kvmesh.keys.salt_marks import UNMARKED
 from kvmesh.protocol.queries.purge_log import Tombstone
-from kvmesh.transport.errors import NamespaceError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 GENERATION_PAGES_MIN: Final = 32_768

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import torch
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.client.hashed_copy import NO_TARGET, Hashes, Spans, copy_and_hash
-from kvmesh.transport.errors import UnsupportedModelError
 
 PageBuffers = list[tuple[int, int]]
 """A page in memory: (address, bytes) of each range."""

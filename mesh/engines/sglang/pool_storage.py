@@ -26,8 +26,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from kvmesh.base.errors import AgentUnavailableError, KVMeshError
 from kvmesh.client.hashed_copy import Hashes
 from kvmesh.client.tensors import BatchWriter, Fill
+from kvmesh.cost.load_choice import PAGES_PER_CALL, call_deadline_s, count_pages
 from kvmesh.engines.link import AgentLink, LoadedChunks, OpenLoad
 from kvmesh.engines.outage import NO_ROOM, Outage
 from kvmesh.engines.resaves import ResaveLimit
@@ -35,10 +37,8 @@ from kvmesh.engines.sglang.labels import PageLabels
 from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_pages, hash_pages
 from kvmesh.engines.sglang.page_index import PageIndex, PageOverwrittenError
 from kvmesh.engines.sglang.salts import PageSalts
-from kvmesh.fetch.load_choice import PAGES_PER_CALL, call_deadline_s, count_pages
 from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.keys.namespace_set import AttentionWindow
-from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 if TYPE_CHECKING:

@@ -23,13 +23,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from torch._C._distributed_c10d import Store
 
+from kvmesh.base.bounded import BoundedDict
+from kvmesh.base.errors import KVMeshError
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.purges import PurgeFollower
 from kvmesh.engines.sglang.labels import PageLabels
 from kvmesh.protocol.engine_report import PurgeProgress
 from kvmesh.protocol.queries.purge_log import KEPT_MAX, Tombstone
-from kvmesh.transport.bounded import BoundedDict
-from kvmesh.transport.errors import KVMeshError
 
 if TYPE_CHECKING:
     from kvmesh.client.mesh import Mesh

@@ -17,7 +17,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from kvmesh import limits_reached
+from kvmesh.base import limits_reached
+from kvmesh.base.errors import KVMeshError
+from kvmesh.base.supervisor import supervised_thread
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.notices import Notices
@@ -33,9 +35,7 @@ from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.keys.prompts import page_names, page_seed
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.prompt_tags import PromptTag
-from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
-from kvmesh.transport.supervisor import supervised_thread
 
 log = logging.getLogger("sglang.kvmesh")
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import threading
 from typing import Final
 
+from kvmesh.base.bounded import BoundedDict
 from kvmesh.keys.salt_marks import UNMARKED, salt_mark
-from kvmesh.transport.bounded import BoundedDict
 
 FIRST_PAGES_MAX: Final = 65_536
 """More than the prompts that an engine's own cache holds. The pages of an older one are saved without a mark."""

@@ -22,6 +22,9 @@ import torch
 from sglang.srt.mem_cache import hicache_storage as interface
 from sglang.version import __version__
 
+from kvmesh.base.errors import UnsupportedModelError
+from kvmesh.cost.load_choice import lengths_worth_loading
+from kvmesh.cost.price import prefix_costs_s
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.purges import covers
@@ -35,14 +38,11 @@ from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
 from kvmesh.engines.sglang.purges import FirstRankPurges, OtherRankPurges, PurgeRelay
 from kvmesh.engines.sglang.reports import Reporter, Serving
 from kvmesh.engines.sglang.spaces import PoolSpaces
-from kvmesh.fetch.load_choice import lengths_worth_loading
-from kvmesh.fetch.price import prefix_costs_s
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.queries.purge_log import Tombstone
-from kvmesh.transport.errors import UnsupportedModelError
 
 log = logging.getLogger("sglang.kvmesh")
 

@@ -1,6 +1,6 @@
 """Prefix caching across nodes for Hugging Face transformers, as a wrapper around a model."""
 
-from kvmesh.extras import needs
+from kvmesh.base.extras import needs
 
 with needs("transformers"):
     from kvmesh.engines.generation import Generation

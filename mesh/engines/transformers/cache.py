@@ -20,8 +20,9 @@ from typing import Any
 
 import torch
 
-from kvmesh import limits_reached
-from kvmesh.client import cuda
+from kvmesh.base import limits_reached
+from kvmesh.base.errors import KVMeshError
+from kvmesh.client.gpu import cuda
 from kvmesh.engines.link import CACHED_SHARE, AgentLink
 from kvmesh.engines.transformers.batch import Row, chunks_needed, common_columns, plan_separate_prefills, prefix_length
 from kvmesh.engines.transformers.compat import attention_layers, set_keys_and_values
@@ -30,7 +31,6 @@ from kvmesh.engines.transformers.identity import ModelIdentity
 from kvmesh.engines.transformers.prefill import prefill_buffer
 from kvmesh.engines.transformers.rounding import tokens_to_compute
 from kvmesh.keys.namespace import Namespace
-from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 log = logging.getLogger(__name__)

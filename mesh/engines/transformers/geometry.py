@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.transformers.compat import (
     CACHE_OF_OLD_FILES,
     DynamicLayer,
@@ -31,7 +32,6 @@ from kvmesh.engines.transformers.compat import (
 )
 from kvmesh.engines.transformers.prefill import forward_pass, prefill_buffer
 from kvmesh.keys.namespace import TensorSpec
-from kvmesh.transport.errors import UnsupportedModelError
 
 _ROPES = frozenset({"default", "linear", "llama3", "yarn", "proportional"})
 """The rope types whose angles depend only on the position. With others they depend on the length of the whole

@@ -26,12 +26,12 @@ from typing import Any
 import torch
 import xxhash
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.transformers.compat import RELEASE
 from kvmesh.engines.transformers.geometry import CacheGeometry, inspect_model
 from kvmesh.engines.transformers.known_code import attention_of, replaced_functions, unknown_part
 from kvmesh.engines.weights import config_content
 from kvmesh.keys.namespace import Namespace
-from kvmesh.transport.errors import UnsupportedModelError
 
 log = logging.getLogger("kvmesh.engines.transformers")
 

@@ -24,7 +24,7 @@ _KNOWN_KERNELS = "`kernels-community/"
 """The repository prefix of the Hub kernels that transformers itself installs in a model, if the hardware has any."""
 _HARMLESS_HOOKS = (
     "transformers.utils.output_capturing",
-    "kvmesh.demo.engine",
+    "kvmesh.tools.demo.engine",
     "kvmesh.engines.transformers.splice.gaps",
 )
 """Python modules whose forward hooks are safe: they change nothing, or affect only the call that registered them."""

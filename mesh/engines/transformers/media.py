@@ -19,10 +19,10 @@ from typing import Any, Final
 
 import torch
 
+from kvmesh.base.errors import KVMeshError
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.transformers.compat import ModelOutput
 from kvmesh.keys.namespace import Namespace, TensorSpec
-from kvmesh.transport.errors import KVMeshError
 
 MODALITIES: Final = ("image", "video")
 PIECE_BYTES: Final = 256 * 1024

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import torch
 
+from kvmesh.base.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.engines.generation import Generation
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.rate import PrefillRate, probe_rate
@@ -47,7 +48,6 @@ from kvmesh.engines.transformers.splice.near import spliced
 from kvmesh.engines.transformers.splice.reuse import NonPrefixReuse
 from kvmesh.engines.transformers.states import StateLoader
 from kvmesh.keys.namespace import Namespace
-from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 
 __all__ = ["Generation", "MeshModel"]
 

@@ -39,8 +39,8 @@ docs/vllm.md describes usage, and docs/vllm-models.md the supported features.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from kvmesh.base.extras import needs
 from kvmesh.engines.vllm.client_inputs import restrict_requests
-from kvmesh.extras import needs
 
 if TYPE_CHECKING:
     from kvmesh.engines.vllm.connector import MeshConnector

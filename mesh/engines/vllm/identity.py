@@ -25,6 +25,9 @@ from urllib.parse import urlsplit
 
 import torch
 
+from kvmesh.base.errors import UnsupportedModelError
+from kvmesh.base.limits import CHUNK_TOKENS_DEFAULT
+from kvmesh.config.settings import parse_url
 from kvmesh.engines import format_variables
 from kvmesh.engines.foreign_code import class_code, code_fingerprint
 from kvmesh.engines.gpu_type import compute_capability
@@ -36,10 +39,7 @@ from kvmesh.engines.vllm.messages import WorkerCacheSpec
 from kvmesh.engines.vllm.model_files import NO_DRAFT_LAYERS, foreign_code, loaded_weights, model_folder
 from kvmesh.engines.weights import config_fingerprint, processor_fingerprint
 from kvmesh.keys.namespace import DTYPE_BYTES
-from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.protocol.handover import ROLES
-from kvmesh.settings import parse_url
-from kvmesh.transport.errors import UnsupportedModelError
 
 _THIS_ENGINE = secrets.token_hex(16)
 _NO_EXPERTS_AFTER_LOADS = ("0.32.", "0.33.", "0.34.")

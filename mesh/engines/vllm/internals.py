@@ -40,8 +40,8 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from kvmesh.client.gpu_budget import EngineBudget
-from kvmesh.units import GIB
+from kvmesh.base.units import GIB
+from kvmesh.client.gpu.gpu_budget import EngineBudget
 
 MARGIN_BYTES_MIN: Final = GIB
 MARGIN_SHARE: Final = 0.75

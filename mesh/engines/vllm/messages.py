@@ -18,9 +18,9 @@ from enum import IntEnum
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
+from kvmesh.cost.load_pace import LoadPace
 from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.engines.vllm.purging.fence import Followed
-from kvmesh.fetch.load_pace import LoadPace
 from kvmesh.keys.namespace import Namespace, parent_of
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.parts import Part

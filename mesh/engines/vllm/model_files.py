@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from kvmesh.base.file_status import is_folder, matching
 from kvmesh.engines.foreign_code import model_code, package_code
 from kvmesh.engines.loaded_files import FilesBeforeLoad, ModelFiles, check_since_process_start
 from kvmesh.engines.vllm import patching
@@ -25,7 +26,6 @@ from kvmesh.engines.weights import (
     weight_files,
     weights_fingerprint,
 )
-from kvmesh.transport.file_status import is_folder, matching
 
 NO_DRAFT_LAYERS: Final = ("ngram", "ngram_gpu", "suffix")
 """The speculative decoding methods that have no layers, and so no KV cache."""

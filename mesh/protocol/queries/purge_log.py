@@ -1,4 +1,4 @@
-"""The entries of the purge log (`kvmesh.purge.log`), and the queries by which nodes and engines get them."""
+"""The entries of the purge log (`kvmesh.node.purges.log`), and the queries by which nodes and engines get them."""
 
 from __future__ import annotations
 

@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvmesh.base.errors import CallerError, ProtocolError
 from kvmesh.protocol.queries.base import Query
 from kvmesh.protocol.queries.calls import decode, tag_in
-from kvmesh.transport.errors import CallerError, ProtocolError
 
 NEEDS_CLUSTER_KEY: Final = (
     "this needs the cluster key: a read-only key allows nodes, map, locate, route, explain, top and stats"

@@ -4,10 +4,10 @@ import pytest
 import torch
 
 import kvmesh
-from kvmesh.client import cuda
+from kvmesh.base.errors import UnsupportedModelError
+from kvmesh.client.gpu import cuda
 from kvmesh.engines.transformers import MeshModel
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
-from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.support import make_llama, prompt
 from tests.support.cluster import Cluster
 

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.gossip.wire.codec import ACK_PAYLOAD_BYTES_MAX, decode, encode
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.gossip.wire.messages import (
@@ -27,7 +28,6 @@ from kvmesh.discovery.gossip.wire.messages import (
 )
 from kvmesh.discovery.gossip.wire.values import GOSSIP_FIELDS_MAX, GOSSIP_MAP_BYTES_MAX
 from kvmesh.discovery.limits import NAME_BYTES_MAX
-from kvmesh.transport.errors import ProtocolError
 
 from .support import packet_messages
 

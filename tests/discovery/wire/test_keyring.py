@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.discovery.gossip.wire.keyring import (
     KEY_FILE_BYTES_MAX,
     Keyring,
@@ -16,7 +17,6 @@ from kvmesh.discovery.gossip.wire.keyring import (
     key_to_text,
 )
 from kvmesh.discovery.limits import KEYS_PER_RING_MAX
-from kvmesh.transport.errors import SettingsError
 
 A, B, C = b"a" * 16, b"b" * 24, b"c" * 32
 

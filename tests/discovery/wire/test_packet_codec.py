@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.errors import SettingsError
 from kvmesh.discovery.gossip.wire import compound, security
 from kvmesh.discovery.gossip.wire.codec import encode
 from kvmesh.discovery.gossip.wire.compound import HEADER_BYTES as COMPOUND_HEADER_BYTES
@@ -24,7 +25,6 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Ack, Alive, Message, Nack, Ping, UserMessage
 from kvmesh.discovery.gossip.wire.packet_codec import PACKET_MESSAGES_MAX, WRAPPINGS_MAX, PacketCodec, overhead_bytes
 from kvmesh.discovery.limits import PACKET_BYTES_MAX
-from kvmesh.transport.errors import SettingsError
 
 from . import golden
 from .support import compressed, packet_messages, seal

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import xxhash
 
+from kvmesh.base.units import KIB, MIB
 from kvmesh.transport import _hashed_buffer, _sending
-from kvmesh.units import KIB, MIB
 
 from .choices import Case, Choices
 

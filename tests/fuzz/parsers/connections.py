@@ -17,6 +17,7 @@ from unittest import mock
 
 import msgspec
 
+from kvmesh.base.units import MIB
 from kvmesh.transport import frames
 from kvmesh.transport.access import Access, ClusterKeys, ReadOnlyKey
 from kvmesh.transport.interface import Slice
@@ -24,7 +25,6 @@ from kvmesh.transport.limits import CHUNK_BYTES_MAX, MESH_PROTOCOL_VERSION
 from kvmesh.transport.zmq import ciphers, secure
 from kvmesh.transport.zmq.message_connection import MessageConnection
 from kvmesh.transport.zmq.zmtp import MORE, STAGE_BYTES, ZmtpError
-from kvmesh.units import MIB
 from tests.transport.ends import part_of, wants
 
 from .choices import Case, Choices

@@ -22,18 +22,18 @@ from pathlib import Path
 import pytest
 import typer
 
-import kvmesh.breaks.log
-import kvmesh.cli.trace_files
+import kvmesh.cli.inputs.trace_files
+import kvmesh.prompts.breaks.log
 import kvmesh.prompts.gateway_logs
 import kvmesh.prompts.records
 import kvmesh.prompts.sharegpt
+from kvmesh.agent import process as agent_process
 from kvmesh.cli import main
 from kvmesh.cli.app import app
-from kvmesh.cli.output import ERROR
-from kvmesh.node import agent_process
+from kvmesh.cli.output.printing import ERROR
 from kvmesh.protocol import queries
-from tests.mesh.tiers.purge_targets import SPACES
-from tests.mesh.tiers.support import SPACE, chain
+from tests.mesh.agent.tiers.purge_targets import SPACES
+from tests.mesh.agent.tiers.support import SPACE, chain
 from tests.support import content
 from tests.support.agents import LocalAgents
 from tests.transport.ends import LONG_S
@@ -80,9 +80,11 @@ def open_cases(folder: Path) -> Iterator[list[Case]]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(typer.main, "get_command", lambda _: commands)
         patch.setattr(agent_process, "run", lambda *_: None)
-        patch.setattr("kvmesh.cli.node_flags.start_logging", lambda *_: None)
+        patch.setattr("kvmesh.cli.flags.node_flags.start_logging", lambda *_: None)
         patch.setattr("kvmesh.cli.entry._bug_sentence", _raise)
-        patch.setattr("kvmesh.purge.replication.CATCH_UP_S", 0.0)  # the state folder names a peer that never comes
+        patch.setattr(
+            "kvmesh.node.purges.replication.CATCH_UP_S", 0.0
+        )  # the state folder names a peer that never comes
 
         files = Files(folder)
         yield [files.stored_disk, files.trace, files.request_log, files.config]

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import msgspec
 
+from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.events import CallAnswered, CallFailed, TimerFired
 from kvmesh.discovery.head import Head
 from kvmesh.discovery.journal.follower import FOLLOW_RETRY_S_MAX
 from kvmesh.discovery.messages import Answer, decode_answer
 from kvmesh.discovery.packing import ADMIT, DESCRIBE, EVICT, HELD, TIERS, EntryHeader, PackedEntries, pack
 from kvmesh.transport.codec import encode
-from kvmesh.transport.errors import ProtocolError
 from tests.discovery.support import OTHER_SPACE, SIZE, SPACE, Pair, key
 
 from .choices import Case, Choices

@@ -23,21 +23,21 @@ from pathlib import Path
 import aiohttp
 import msgspec
 
-import kvmesh.web.api
-import kvmesh.web.dynamo.selection  # noqa: F401 - agents import these late, and a guided run must see them imported
+import kvmesh.node.web.api
+import kvmesh.node.web.dynamo.selection  # noqa: F401 - agents import these late, and a guided run must see them imported
 from kvmesh import discovery
+from kvmesh.agent.kv_events.gpu_cache import AllBlocksCleared, BlockRemoved, BlockStored, EngineCache
+from kvmesh.base.errors import KVMeshError
+from kvmesh.base.limits import AGENT_PROTOCOL_VERSION
 from kvmesh.discovery.messages import JournalRequest
 from kvmesh.keys.descriptions import describe, namespace_to_json
 from kvmesh.keys.namespace import Namespace
-from kvmesh.kv_events.gpu_cache import AllBlocksCleared, BlockRemoved, BlockStored, EngineCache
-from kvmesh.limits import AGENT_PROTOCOL_VERSION
 from kvmesh.node.process import CALL_PREFIX
 from kvmesh.protocol import messages, queries
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.frames import framed
 from kvmesh.protocol.queries.table import Access
 from kvmesh.transport.codec import encode
-from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.interface import CallHandler
 from tests.support.agents import LocalAgents
 from tests.support.queries import ALL_QUERIES, decode_any

@@ -20,10 +20,11 @@ from pathlib import Path
 
 import msgspec
 
-from kvmesh.transport import syscalls
+from kvmesh.base import syscalls
+from kvmesh.base.errors import ProtocolError, UnreachableError
+from kvmesh.base.units import MIB
 from kvmesh.transport.codec import encode
 from kvmesh.transport.counters import Counters
-from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.frames import HELD
 from kvmesh.transport.interface import Slice, Want
 from kvmesh.transport.limits import INSTANCE_BYTES, LEASE_S_MAX, MESH_PROTOCOL_VERSION
@@ -31,7 +32,6 @@ from kvmesh.transport.nixl.offer import NixlOffer, parse_offer
 from kvmesh.transport.onesided import messages
 from kvmesh.transport.onesided.holder import LeaseServer
 from kvmesh.transport.shm.shm_backend import Hello, ShmBackend, ShmOffer, Welcome, boot_id
-from kvmesh.units import MIB
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, part_of, wants
 

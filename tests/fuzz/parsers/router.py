@@ -21,7 +21,7 @@ import pytest
 from aiohttp import WSMsgType, web
 from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
 
-from kvmesh.router.gateway import EndpointPicker
+from kvmesh.router.gateway.gateway import EndpointPicker
 from tests.mesh.router import site
 from tests.support.agents import LocalAgents
 from tests.support.engine import StubEngine

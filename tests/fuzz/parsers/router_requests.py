@@ -6,9 +6,9 @@ import gzip
 import json
 from typing import Any, NamedTuple
 
-from kvmesh.breaks import parts
 from kvmesh.prompts import anthropic, body, conversation, responses
 from kvmesh.prompts.body import CHAT
+from kvmesh.prompts.breaks import parts
 
 from .choices import Choices
 from .values import changed_json, words_in

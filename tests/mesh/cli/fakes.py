@@ -1,4 +1,4 @@
-"""An in-process command runner for the CLI tests, and fakes of the clients that `kvmesh.cli.options` opens."""
+"""An in-process command runner for the CLI tests, and fakes of the clients that `kvmesh.cli.flags.options` opens."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ import msgspec
 import pytest
 import typer
 
-from kvmesh.cli import main, options
+from kvmesh.cli import main
 from kvmesh.cli.doctor.finding import Finding
 from kvmesh.cli.doctor.running import check_running
+from kvmesh.cli.flags import options
 from kvmesh.client.cluster import ServedModel
 from kvmesh.keys.namespace import Namespace
-from kvmesh.problems.find import find_problems
-from kvmesh.problems.state import ClusterState, NodeStats
+from kvmesh.node.problems.find import find_problems
+from kvmesh.node.problems.state import ClusterState, NodeStats
 from tests.support.responses import member_row, nodes_response
 
 SPACE = {

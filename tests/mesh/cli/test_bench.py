@@ -8,7 +8,7 @@ import pytest
 
 from kvmesh.cli import bench
 from kvmesh.cli.bench import MODELS
-from kvmesh.fetch.price import crossover_tokens
+from kvmesh.cost.price import crossover_tokens
 from tests.mesh.cli.fakes import Cli
 
 

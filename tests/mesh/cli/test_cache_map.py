@@ -8,15 +8,15 @@ from random import Random
 
 import pytest
 
-from kvmesh.cli import options
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.cli.doctor.agent_settings import check_settings
 from kvmesh.cli.doctor.running import check_running
+from kvmesh.cli.flags import options
 from kvmesh.discovery import ClusterMap
 from kvmesh.keys.descriptions import describe, tag_of
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.prompts import with_salt
-from kvmesh.queries import cache_map
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
+from kvmesh.node.views import cache_map
 from tests.mesh.cli.agent_flag import at
 from tests.mesh.cli.fakes import SPACE, FakeClusterClient
 from tests.support.chunks import put
@@ -30,7 +30,7 @@ TOKENS = list(range(32))
 
 @pytest.fixture(autouse=True)
 def _fresh_loads(monkeypatch):
-    monkeypatch.setattr("kvmesh.routing.loads.LOAD_FRESH_S", 0.0)
+    monkeypatch.setattr("kvmesh.node.scoring.loads.LOAD_FRESH_S", 0.0)
 
 
 def store(mesh, space, tokens=TOKENS):
@@ -193,7 +193,7 @@ def test_drain_dry_run_moves_no_chunks_and_top_shows_hashed_tenant_name(cli, age
 
 
 def test_inspect_command_gives_the_totals_of_a_label_with_more_chunks_than_rows(cli, agents, monkeypatch):
-    monkeypatch.setattr("kvmesh.queries.inspection.INSPECTED_MAX", 3)
+    monkeypatch.setattr("kvmesh.agent.usage.inspection.INSPECTED_MAX", 3)
     agents.start("a")
     mesh = agents.mesh("a")
     store(mesh, CHAT)

@@ -10,9 +10,9 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
 
-from kvmesh.cli.chunkfile import open_chunks, save_chunks
+from kvmesh.base.errors import SettingsError
+from kvmesh.cli.inputs.chunkfile import open_chunks, save_chunks
 from kvmesh.keys.namespace import DTYPE_BYTES, Namespace
-from kvmesh.transport.errors import SettingsError
 from tests.mesh.cli.fakes import SPACE, Cli, FakeAgentClient
 
 TENSORS = {"kv": {"dtype": "bfloat16", "shape": [2, 3]}, "mask": {"dtype": "bool", "shape": [5]}}

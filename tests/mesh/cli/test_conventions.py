@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.cli.model_config import model_by_config
-from kvmesh.settings import parse_size
+from kvmesh.cli.inputs.model_config import model_by_config
+from kvmesh.config.settings import parse_size
 from tests.support.cluster import Cluster
 
 LLAMA_8B = {"num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 8, "hidden_size": 4096}

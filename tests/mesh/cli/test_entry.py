@@ -8,9 +8,9 @@ import sys
 import pytest
 import typer
 
+from kvmesh.base.errors import AgentUnavailableError
 from kvmesh.cli import entry, main
 from kvmesh.cli.app import COMMAND_GROUPS, app
-from kvmesh.transport.errors import AgentUnavailableError
 from tests.mesh.cli.fakes import Cli, FakeClusterClient
 
 COMMANDS = [

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from kvmesh.cli.files import parse_key, read_chain, read_space, read_space_and_chain, read_tokens
-from kvmesh.cli.options import read_chunks
+from kvmesh.base.errors import CallerError, NamespaceError, SettingsError
+from kvmesh.cli.flags.options import read_chunks
+from kvmesh.cli.inputs.files import parse_key, read_chain, read_space, read_space_and_chain, read_tokens
 from kvmesh.keys.descriptions import describe
 from kvmesh.keys.namespace import Namespace, TensorSpec
-from kvmesh.transport.errors import CallerError, NamespaceError, SettingsError
 from tests.mesh.cli.fakes import SPACE
 
 

@@ -11,13 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.cli import files, gossipkeys
+from kvmesh.base.errors import SettingsError
+from kvmesh.cli import gossipkeys
 from kvmesh.cli.check import _questions
 from kvmesh.cli.entry import main
-from kvmesh.cli.output import print_json, print_line, print_note
-from kvmesh.cli.request_files import DocumentFile
+from kvmesh.cli.inputs import files
+from kvmesh.cli.inputs.request_files import DocumentFile
+from kvmesh.cli.output.printing import print_json, print_line, print_note
 from kvmesh.client.warm import _one_token
-from kvmesh.transport.errors import SettingsError
 from tests.mesh.cli.input_formats import FORMS, SAVED
 
 HELLO = [{"role": "user", "content": "Grüße"}]

@@ -10,8 +10,8 @@ import pytest
 
 from kvmesh.discovery.gossip.keys import KeysResult, NodeKeys
 from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint, key_from_text, key_to_text
-from kvmesh.queries.node_commands import keys_document
-from kvmesh.web.guard import token, write_token
+from kvmesh.node.views.node_commands import keys_document
+from kvmesh.node.web.guard import token, write_token
 from tests.mesh.cli.fakes import Cli, FakeClusterClient
 
 OLD, NEW = b"o" * 32, b"n" * 32

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from kvmesh.cli.prefix_map import print_prefixes
+from kvmesh.cli.output.prefix_map import print_prefixes
 from tests.mesh.cli.agent_flag import at
 from tests.support.chunks import SPACE, chain_of, put, range_of
 
@@ -37,8 +37,8 @@ def gke(number):
 
 @pytest.fixture(autouse=True)
 def _fresh_counters(monkeypatch):
-    monkeypatch.setattr("kvmesh.routing.loads.LOAD_FRESH_S", 0.0)
-    monkeypatch.setattr("kvmesh.queries.top.TOP_FRESH_S", 0.0)
+    monkeypatch.setattr("kvmesh.node.scoring.loads.LOAD_FRESH_S", 0.0)
+    monkeypatch.setattr("kvmesh.node.views.top.TOP_FRESH_S", 0.0)
 
 
 def start(agents, names):

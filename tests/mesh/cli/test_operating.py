@@ -9,8 +9,8 @@ import pytest
 import kvmesh
 from kvmesh.cli.doctor.disks import check_file_system
 from kvmesh.cli.entry import main
-from kvmesh.cli.logs import JsonFormatter, TextFormatter
-from kvmesh.cli.top_tables import By, view_table
+from kvmesh.cli.output.logs import JsonFormatter, TextFormatter
+from kvmesh.cli.output.top_tables import By, view_table
 from kvmesh.keys.prompts import prompt_chain
 from tests.support.chunks import SPACE
 from tests.support.cluster import Cluster

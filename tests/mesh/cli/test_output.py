@@ -6,7 +6,7 @@ import re
 import pytest
 from rich.cells import cell_len
 
-from kvmesh.cli.output import (
+from kvmesh.cli.output.printing import (
     Column,
     counted,
     human_age,

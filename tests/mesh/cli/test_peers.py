@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
-from kvmesh.cli.peers import find_peer
-from kvmesh.transport.errors import SettingsError
+from kvmesh.base.errors import SettingsError
+from kvmesh.cli.flags.peers import find_peer
 
 HOSTS = {"gpu1.example": "127.0.0.2", "gpu2": "127.0.1.3"}
 

@@ -13,8 +13,8 @@ import typer
 from typer.core import TyperGroup, TyperOption
 
 from kvmesh.cli.app import app
-from kvmesh.cli.node_flags import print_ready
-from kvmesh.settings import AgentSettings, ControllerSettings, NodeSettings, RouterSettings
+from kvmesh.cli.flags.node_flags import print_ready
+from kvmesh.config.settings import AgentSettings, ControllerSettings, NodeSettings, RouterSettings
 from tests.mesh.cli.fakes import Cli
 
 Given = list[NodeSettings]
@@ -34,7 +34,7 @@ def given(monkeypatch: pytest.MonkeyPatch) -> Iterator[Given]:
             facts |= {"role": "controller"}
         on_ready(facts)
 
-    for name in ("kvmesh.node.agent_process", "kvmesh.node.controller", "kvmesh.router.process"):
+    for name in ("kvmesh.agent.process", "kvmesh.node.controller", "kvmesh.router.process"):
         module = ModuleType(name)
         module.run = run  # type: ignore[attr-defined]
         monkeypatch.setitem(sys.modules, name, module)

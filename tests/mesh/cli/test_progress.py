@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvmesh.cli.progress import Progress
+from kvmesh.cli.output.progress import Progress
 
 
 def shown(capsys, *times_s):

@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from kvmesh.cli import live, options
+from kvmesh.base.errors import AgentUnavailableError, SettingsError
 from kvmesh.cli.cluster import SCORE_TERMS
+from kvmesh.cli.flags import options
+from kvmesh.cli.output import live
 from kvmesh.keys.namespace import Namespace
-from kvmesh.transport.errors import AgentUnavailableError, SettingsError
 from tests.mesh.cli.fakes import SPACE, Cli, FakeClusterClient
 from tests.support.responses import map_response, member_row, nodes_response
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 import kvmesh
-from kvmesh.queries import usage
+from kvmesh.agent.usage import counters as usage
 from tests.mesh.cli.agent_flag import at
 from tests.mesh.cli.fakes import SPACE
 from tests.support.chunks import put

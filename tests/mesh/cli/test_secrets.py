@@ -5,12 +5,12 @@ import json
 import pytest
 from aiohttp import web
 
+from kvmesh.base.errors import CallerError
 from kvmesh.client.engine_api import Engine
+from kvmesh.config.settings import parse_url
 from kvmesh.discovery.gossip.wire.keyring import key_to_text
-from kvmesh.settings import parse_url
+from kvmesh.node.web.guard import token
 from kvmesh.transport.access import ReadOnlyKey
-from kvmesh.transport.errors import CallerError
-from kvmesh.web.guard import token
 from tests.support.agents import LocalAgents
 from tests.support.engine import StubEngine
 

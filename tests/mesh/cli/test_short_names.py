@@ -1,6 +1,6 @@
 """The names of pods in a narrow table."""
 
-from kvmesh.cli.short_names import without_qualifiers
+from kvmesh.cli.output.short_names import without_qualifiers
 
 
 def test_pod_name_does_not_repeat_its_role():

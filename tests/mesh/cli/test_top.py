@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from kvmesh.cli import live
-from kvmesh.cli.top_tables import By, view_table
-from kvmesh.histogram import RecentHistogram
+from kvmesh.base.errors import AgentUnavailableError
+from kvmesh.cli.output import live
+from kvmesh.cli.output.top_tables import By, view_table
 from kvmesh.prompts.body import CHAT
-from kvmesh.transport.errors import AgentUnavailableError
+from kvmesh.protocol.histogram import RecentHistogram
 from tests.mesh.cli.agent_flag import at
 from tests.mesh.cli.fakes import FakeClusterClient
 from tests.mesh.router.site import Site
@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until
 
 
 def test_top_by_model_sums_each_served_model_over_the_nodes(agents, cli, monkeypatch):
-    monkeypatch.setattr("kvmesh.queries.top.TOP_FRESH_S", 0.0)
+    monkeypatch.setattr("kvmesh.node.views.top.TOP_FRESH_S", 0.0)
     pair(agents)
     assert cli("top", "--by", "model", *at(agents, "a")).code == 1
 
@@ -44,7 +44,7 @@ def test_top_by_model_sums_each_served_model_over_the_nodes(agents, cli, monkeyp
 
 @pytest.mark.slow  # starts a router and an engine
 def test_top_has_the_ttft_at_routers(agents, cli, monkeypatch):
-    monkeypatch.setattr("kvmesh.queries.top.TOP_FRESH_S", 0.0)
+    monkeypatch.setattr("kvmesh.node.views.top.TOP_FRESH_S", 0.0)
     with Site(agents, monkeypatch, "a") as site:
         router = site.router()
         assert json.loads(cli("top", "--json", *at(agents, "a")).out)["ttft"] is None

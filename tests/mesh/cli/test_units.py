@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvmesh.cli.node_flags import OutputFlags
+from kvmesh.cli.flags.node_flags import OutputFlags
 
 
 def test_flags_env_vars_and_config_accept_duration_and_percent_units(cli, monkeypatch, tmp_path):

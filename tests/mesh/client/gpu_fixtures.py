@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import kvmesh
-from kvmesh.client import cuda
+from kvmesh.client.gpu import cuda
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.keys.namespace import TensorSpec
 from tests.support import late_gpu

@@ -4,7 +4,7 @@ import psutil
 import pytest
 import torch
 
-from kvmesh.client import amd_limit, cuda
+from kvmesh.client.gpu import amd_limit, cuda
 from tests.mesh.client.gpu_fixtures import MIB, STEP, mesh, pinned_of, regions_in_use, round_trip, runtime
 from tests.support import late_gpu
 

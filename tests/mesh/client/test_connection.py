@@ -18,13 +18,13 @@ import torch
 
 import kvmesh
 from kvmesh import aio
+from kvmesh.agent import agent
+from kvmesh.agent.sessions import open_gets
+from kvmesh.base.limits import CLIENT_CONNECTIONS_MAX
 from kvmesh.client import agent_client, connection
 from kvmesh.client.connection import AgentSocket
 from kvmesh.client.leases import HitLeases
-from kvmesh.limits import CLIENT_CONNECTIONS_MAX
-from kvmesh.node import agent
 from kvmesh.protocol import messages as protocol
-from kvmesh.sessions import open_gets
 from tests.support.agents import LocalAgents
 from tests.support.waiting import wait_until
 

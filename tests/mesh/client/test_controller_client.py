@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 import kvmesh
+from kvmesh.base.errors import AgentUnavailableError
+from kvmesh.config.settings import ControllerSettings
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 from kvmesh.node.controller import open_controller
-from kvmesh.settings import ControllerSettings
-from kvmesh.transport.errors import AgentUnavailableError
 from tests.support.agents import LocalAgents
 from tests.support.ports import free_port
 

@@ -16,15 +16,15 @@ import pytest
 import torch
 
 import kvmesh
+from kvmesh.agent.prefault import prefault
 from kvmesh.cli.doctor.running import check_running
-from kvmesh.client import cuda, gpu_budget, host_regions, registration
+from kvmesh.client.gpu import cuda, gpu_budget, host_regions, registration
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
-from kvmesh.node.prefault import prefault
-from kvmesh.web.metrics import exposition_text
+from kvmesh.node.web.metrics import exposition_text
 from tests.mesh.client.gpu_fixtures import MIB, STEP, cache_of, mesh, random_bytes, round_trip, runtime, space_of
 from tests.support.cuda_runtime import FAULTS
 from tests.support.late_gpu import GpuTensor

@@ -7,9 +7,9 @@ from unittest import mock
 import pytest
 import torch
 
-from kvmesh.client import host_regions, registration
+from kvmesh.base.units import GIB, MIB
+from kvmesh.client.gpu import host_regions, registration
 from kvmesh.engines.vllm import internals
-from kvmesh.units import GIB, MIB
 
 pytestmark = pytest.mark.slow  # measures the GPU's memory a thousand times
 

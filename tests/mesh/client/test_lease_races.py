@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvmesh.base.errors import AgentUnavailableError, LeaseError
 from kvmesh.client import leases as leases_module
 from kvmesh.client.leases import HitLeases, LeaseRenewer, RenewalConnection
-from kvmesh.transport.errors import AgentUnavailableError, LeaseError
 
 LEASE_S = 30.0
 EPOCH = 1

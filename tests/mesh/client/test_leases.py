@@ -12,12 +12,12 @@ import pytest
 import torch
 
 import kvmesh
+from kvmesh.agent.agent import Agent
+from kvmesh.agent.store.client_leases import ClientLeaseTable
+from kvmesh.agent.store.store import Store
+from kvmesh.base.limits import LEASE_S_MAX, LEASE_S_MIN
 from kvmesh.client.connection import AgentSocket
 from kvmesh.client.leases import LeaseRenewer
-from kvmesh.limits import LEASE_S_MAX, LEASE_S_MIN
-from kvmesh.node.agent import Agent
-from kvmesh.store.client_leases import ClientLeaseTable
-from kvmesh.store.store import Store
 from tests.support.agents import LocalAgents
 from tests.support.chunks import pair
 from tests.support.waiting import wait_until

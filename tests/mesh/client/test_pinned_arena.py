@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 import torch
 
-from kvmesh.client import cuda, gpu_budget, host_regions, pinned_arena, registration
-from kvmesh.transport import syscalls
+from kvmesh.base import syscalls
+from kvmesh.client.gpu import cuda, gpu_budget, host_regions, pinned_arena, registration
 from tests.mesh.client.gpu_fixtures import MIB, STEP, cache_of, random_bytes, regions_in_use, runtime, space_of
 
 __all__ = ["runtime"]

@@ -16,9 +16,9 @@ import pytest
 import torch
 
 import kvmesh
+from kvmesh.agent import agent
+from kvmesh.base.limits import CLIENT_CONNECTIONS_MAX
 from kvmesh.client import pool, watch
-from kvmesh.limits import CLIENT_CONNECTIONS_MAX
-from kvmesh.node import agent
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.transport.checksum import checksum

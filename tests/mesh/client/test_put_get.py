@@ -16,7 +16,7 @@ import torch
 import kvmesh
 from kvmesh.client import checksums
 from kvmesh.client.tensors import BatchWriter
-from tests.mesh.fetch.support import flip
+from tests.mesh.agent.fetch.support import flip
 from tests.support.agents import MIB, LocalAgents
 from tests.support.chunks import SPACE, chain_of, leases, put, tensor
 from tests.support.waiting import wait_until

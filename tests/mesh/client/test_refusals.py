@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from kvmesh.cli.doctor.running import check_running
-from kvmesh.client import cuda, gpu_budget, host_regions, registration
+from kvmesh.client.gpu import cuda, gpu_budget, host_regions, registration
 from tests.mesh.client.gpu_fixtures import (
     MIB,
     STEP,

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from kvmesh.client import cuda, gpu_budget, host_regions, registration
+from kvmesh.client.gpu import cuda, gpu_budget, host_regions, registration
 from tests.mesh.client.gpu_fixtures import MIB, STEP, mesh, pinned_of, round_trip, runtime
 from tests.support import late_gpu
 

@@ -11,9 +11,9 @@ import time
 import pytest
 
 import kvmesh
+from kvmesh.agent.fetch.rates import PeerPath
 from kvmesh.client import hit as hit_module
 from kvmesh.client import leases
-from kvmesh.fetch.rates import PeerPath
 from kvmesh.transport.memory import MemoryTransport
 from tests.support.chunks import SPACE, chain_of, pair, put
 from tests.support.waiting import wait_until

@@ -20,11 +20,11 @@ from aiohttp import web
 
 import kvmesh
 from kvmesh import aio
+from kvmesh.agent.usage.engine_loads import ProcessId
 from kvmesh.client import warm as warming
 from kvmesh.client.mesh import Mesh
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.prompts.body import PATHS
-from kvmesh.routing.engine_loads import ProcessId
 from tests.mesh.cli.fakes import Cli
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE

@@ -14,8 +14,8 @@ from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import Whitespace
 from transformers import AutoConfig, AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
+from kvmesh.base.errors import AgentUnavailableError, KVMeshError, LeaseError
 from kvmesh.keys.namespace import Namespace
-from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, LeaseError
 
 CHUNK = 16
 

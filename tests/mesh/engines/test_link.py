@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 import kvmesh
+from kvmesh.base.errors import AgentUnavailableError, KVMeshError
 from kvmesh.engines.link import (
     ENGINE_RECONNECT_INTERVAL_MAX_S,
     ENGINE_RECONNECT_INTERVAL_MIN_S,
     AgentLink,
     connect_to,
 )
-from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 from tests.mesh.engines.stalled_agents import no_answers
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put

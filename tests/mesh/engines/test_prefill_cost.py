@@ -4,9 +4,9 @@ from random import Random
 
 import pytest
 
+from kvmesh.cost.load_pace import LoadPace
+from kvmesh.cost.price import PrefillCost, chunks_worth_loading
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.fetch.load_pace import LoadPace
-from kvmesh.fetch.price import PrefillCost, chunks_worth_loading
 from kvmesh.protocol.engine_report import EngineReport
 from tests.support.long_engine import LLAMA_70B, Pace
 

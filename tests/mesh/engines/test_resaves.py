@@ -8,7 +8,7 @@ import pytest
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.resaves import ResaveLimit
 from kvmesh.protocol.engine_report import EngineReport
-from tests.mesh.tiers.support import SPACE, Node
+from tests.mesh.agent.tiers.support import SPACE, Node
 
 
 @pytest.mark.parametrize(

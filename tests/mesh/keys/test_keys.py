@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.errors import NamespaceError
 from kvmesh.keys.namespace import Namespace, TensorSpec
-from kvmesh.transport.errors import NamespaceError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 FIELDS: dict[str, Any] = {

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from kvmesh.base.errors import NamespaceError
 from kvmesh.keys.namespace import Namespace, salted
 from kvmesh.keys.prompts import extend, page_names, prompt_chain, start_of
-from kvmesh.transport.errors import NamespaceError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 PLAIN = Namespace(model="m", revision="1", dtype="float32", layers=1, kv_heads=1, head_dim=8, chunk_tokens=4)

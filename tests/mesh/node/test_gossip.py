@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from kvmesh.base.errors import ProtocolError
+from kvmesh.config.settings import ControllerSettings
 from kvmesh.node.controller import open_controller
 from kvmesh.node.process import MeshProcess
 from kvmesh.protocol import queries
-from kvmesh.settings import ControllerSettings
-from kvmesh.transport.errors import ProtocolError
 
 
 def facts(tmp_path: Path, advertise: str = "", port: int = 0, **given: Any) -> tuple[dict[str, object], str]:

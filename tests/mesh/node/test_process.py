@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
+from kvmesh.base.errors import PeerError
 from kvmesh.node import process
-from kvmesh.transport.errors import PeerError
 
 
 def test_loopback_node_warns_once_about_each_remote_join_address(

@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvmesh.base.errors import CallerError, ChunkTooLargeError, KVMeshError, NamespaceError, ProtocolError
+from kvmesh.base.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace, TensorSpec
-from kvmesh.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX
 from kvmesh.protocol import messages as p
 from kvmesh.protocol.blobs import pack_checksums, pack_keys, unpack_checksums, unpack_keys
 from kvmesh.protocol.frames import AGENT_FRAME_BYTES_MAX, LENGTH, FrameReader
-from kvmesh.transport.errors import CallerError, ChunkTooLargeError, KVMeshError, NamespaceError, ProtocolError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 REQUESTS: list[p.Message] = [

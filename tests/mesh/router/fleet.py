@@ -31,16 +31,16 @@ import msgspec
 from aiohttp import web
 from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
 
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
+from kvmesh.config.settings import RouterSettings
 from kvmesh.discovery import ClusterMap
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.router.connections import open_session
-from kvmesh.router.gateway import EndpointPicker
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.server import Proxy
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.settings import RouterSettings
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.gateway.gateway import EndpointPicker
+from kvmesh.router.http.connections import open_session
+from kvmesh.router.proxy.server import Proxy
 from tests.support.engine import stop_sites
 from tests.support.ports import free_port
 from tests.support.virtual_time import run_in_virtual_time

@@ -12,14 +12,14 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from yarl import URL
 
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
+from kvmesh.config.settings import RouterSettings
 from kvmesh.discovery import Run
 from kvmesh.keys.descriptions import namespace_to_json
-from kvmesh.router.connections import open_session
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.server import Proxy
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.settings import RouterSettings
+from kvmesh.node.scoring.prompt_router import PromptRouter
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.http.connections import open_session
+from kvmesh.router.proxy.server import Proxy
 from tests.support.chunks import SPACE
 
 CHAT = "/v1/chat/completions"

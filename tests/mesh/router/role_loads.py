@@ -1,7 +1,7 @@
 """The load report of a node with one engine of a given role."""
 
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.keys.descriptions import namespace_to_json
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
 from tests.support.chunks import SPACE
 
 

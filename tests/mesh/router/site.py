@@ -14,15 +14,15 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
+from kvmesh.config.settings import RouterSettings
 from kvmesh.keys.namespace import Namespace, salted
+from kvmesh.node.scoring import loads
 from kvmesh.prompts.body import CHAT, PATHS, Body
 from kvmesh.prompts.conversation import conversation_of
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.prompt_tags import VLLM_HEADER, split_tag
 from kvmesh.router import process
-from kvmesh.router.server import Proxy
-from kvmesh.routing import loads
-from kvmesh.settings import RouterSettings
+from kvmesh.router.proxy.server import Proxy
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until
 

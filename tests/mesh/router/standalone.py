@@ -9,8 +9,8 @@ from typing import Any
 
 import aiohttp
 
+from kvmesh.config.settings import RouterSettings
 from kvmesh.router.process import open_router
-from kvmesh.settings import RouterSettings
 from kvmesh.transport import ChunkSource, Transport
 from kvmesh.transport.interface import CallHandler
 from kvmesh.transport.memory import MemoryNetwork

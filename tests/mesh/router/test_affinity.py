@@ -7,17 +7,17 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.discovery import Run
 from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.parameters import DEFAULT, RoutingParameters
+from kvmesh.node.scoring.prompt import InferenceRequest
+from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.router.decision import EngineSelector
-from kvmesh.router.engine import Attempt
-from kvmesh.router.pool import EnginePool
+from kvmesh.router.engines.engine import Attempt
+from kvmesh.router.engines.pool import EnginePool
 from kvmesh.router.statistics import Statistics
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.parameters import DEFAULT, RoutingParameters
-from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.chunks import SPACE
 from tests.support.engine import occupy
 

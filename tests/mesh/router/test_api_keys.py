@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvmesh.router.refusal import NO_DETAILS
+from kvmesh.router.http.refusal import NO_DETAILS
 from tests.mesh.router.front_door import CHAT, COMPLETIONS, OpenlyListingEngine, RawEngine, RawSGLang, chat, run
 
 KEY = "right"

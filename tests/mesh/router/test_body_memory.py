@@ -9,9 +9,9 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from kvmesh.base.units import MIB
 from kvmesh.prompts.upload import upload_of
-from kvmesh.router.decoded_memory import DecodedMemory
-from kvmesh.units import MIB
+from kvmesh.router.requests.decoded_memory import DecodedMemory
 from tests.mesh.router.front_door import CHAT, COMPLETIONS, RawEngine, chat, run
 from tests.support.waiting import wait_until_async
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from aiohttp import web
 
-from kvmesh.router.crashes import REMEMBERED_S, digest_of
+from kvmesh.router.engines.crashes import REMEMBERED_S, digest_of
 from tests.mesh.router.fleet import RoutedEngines, Stub, virtual
 
 pytestmark = pytest.mark.slow  # many requests over HTTP

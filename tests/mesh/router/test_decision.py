@@ -10,19 +10,19 @@ from typing import Any
 
 import pytest
 
+from kvmesh.config.settings import RouterSettings
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import salted
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.prompt import ChunkedPrompt, InferenceRequest
+from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.router.engine import Attempt
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.server import Proxy
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.settings import RouterSettings
+from kvmesh.router.engines.engine import Attempt
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.proxy.server import Proxy
 from tests.support.chunks import SPACE, range_of
 from tests.support.engine import occupy
 

@@ -14,15 +14,15 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
+from kvmesh.config.settings import RouterSettings
 from kvmesh.discovery import Run
+from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Chain, Handover
-from kvmesh.router.connections import open_session
-from kvmesh.router.engine_state import FAILURES_MAX
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.server import Proxy
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.settings import RouterSettings
+from kvmesh.router.engines.engine_state import FAILURES_MAX
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.http.connections import open_session
+from kvmesh.router.proxy.server import Proxy
 from tests.mesh.router.role_loads import load
 from tests.support.chunks import SPACE
 from tests.support.engine import StubEngine

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 import kvmesh
-from kvmesh.router.documents import DocumentOrders
-from kvmesh.router.request_body import RequestBody
-from kvmesh.routing.order import LOOKAHEAD_TRIES_MAX, best_order
+from kvmesh.node.scoring.order import LOOKAHEAD_TRIES_MAX, best_order
+from kvmesh.router.requests.documents import DocumentOrders
+from kvmesh.router.requests.request_body import RequestBody
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE
 

@@ -9,15 +9,15 @@ import msgspec
 import pytest
 from aiohttp import web
 
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.engines.vllm.scheduler.endpoint import is_headless, port_in, server_id_of
+from kvmesh.node.scoring import loads
+from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.prompt_tags import VLLM_HEADER, ListedPrompt, PromptList
-from kvmesh.router.learner import KeyLearner, ask_nobody
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.self_check import LASTING_REQUESTS_MIN, SelfCheck
-from kvmesh.routing import loads
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
-from kvmesh.routing.node_load import NodeLoad
+from kvmesh.router.engines.learner import KeyLearner, ask_nobody
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.engines.self_check import LASTING_REQUESTS_MIN, SelfCheck
 from tests.support.engine import StubEngine
 
 HEAD, OTHER = "http://n1:8000", "http://n2:8000"

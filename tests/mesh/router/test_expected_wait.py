@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-from kvmesh.router.engine import Attempt
-from kvmesh.web import metrics
+from kvmesh.node.web import metrics
+from kvmesh.router.engines.engine import Attempt
 from tests.mesh.router.fleet import RoutedEngines, Stub, virtual
 
 pytestmark = pytest.mark.slow  # sends requests over HTTP

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvmesh.router.tries import TRIES_MAX
+from kvmesh.router.proxy.tries import TRIES_MAX
 from tests.mesh.router.fleet import RoutedEngines, Stub, traffic, virtual
 
 pytestmark = pytest.mark.slow  # many requests over HTTP

@@ -10,8 +10,8 @@ import time
 
 import pytest
 
-from kvmesh.router.connections import CONNECT_TIMEOUT_S, HOST_GONE_S
-from kvmesh.router.engine_state import FORGET_S, REST_MAX_S, STALL_S
+from kvmesh.router.engines.engine_state import FORGET_S, REST_MAX_S, STALL_S
+from kvmesh.router.http.connections import CONNECT_TIMEOUT_S, HOST_GONE_S
 from tests.mesh.router.fleet import APIS, CHAT, MESSAGES, WATCHDOG_S, RoutedEngines, Stub, traffic, virtual
 
 pytestmark = pytest.mark.slow  # hundreds of requests over HTTP

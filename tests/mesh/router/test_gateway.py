@@ -18,18 +18,18 @@ from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
 from google.protobuf.struct_pb2 import Struct
 from grpc_health.v1 import health_pb2
 
+from kvmesh.config.settings import RouterSettings
 from kvmesh.discovery import ClusterMap
 from kvmesh.keys import descriptions
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.protocol.prompt_tags import SGLANG_0_HEADER, VLLM_HEADER, split_tag
 from kvmesh.protocol.routed_hints import DROPPED_SALT, split_hint
-from kvmesh.router import bodies
-from kvmesh.router.engine_state import FAILURES_MAX
-from kvmesh.router.gateway import EndpointPicker
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.server import Proxy
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.settings import RouterSettings
+from kvmesh.router.engines.engine_state import FAILURES_MAX
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.gateway.gateway import EndpointPicker
+from kvmesh.router.proxy.server import Proxy
+from kvmesh.router.requests import bodies
 from tests.support.chunks import SPACE
 from tests.support.engine import occupy
 

@@ -10,8 +10,8 @@ pytest.importorskip("grpc", reason="gateways need packages: make setup")
 
 from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
 
-from kvmesh.router.exchange import ENDPOINT
-from kvmesh.router.gateway import EndpointPicker
+from kvmesh.router.gateway.exchange import ENDPOINT
+from kvmesh.router.gateway.gateway import EndpointPicker
 from tests.mesh.router.front_door import COMPLETIONS, RawEngine, run
 
 KEY = "right"

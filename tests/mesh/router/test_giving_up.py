@@ -6,9 +6,9 @@ import errno
 import aiohttp
 import pytest
 
-from kvmesh.router.connections import CONNECT_TIMEOUT_S, HOST_GONE_S, is_cut_off
-from kvmesh.router.engine_state import STALL_S
-from kvmesh.router.forwarding import HOLD_S
+from kvmesh.router.engines.engine_state import STALL_S
+from kvmesh.router.http.connections import CONNECT_TIMEOUT_S, HOST_GONE_S, is_cut_off
+from kvmesh.router.proxy.forwarding import HOLD_S
 from tests.mesh.router.fleet import APIS, BROKEN, CHAT, RESPONSES, RoutedEngines, Stub, virtual
 
 pytestmark = pytest.mark.slow  # minutes of polling, over HTTP

@@ -14,10 +14,10 @@ from kvmesh.prompts.body import COMPLETIONS, Body
 from kvmesh.prompts.tokenizer_client import TokenizerClient
 from kvmesh.prompts.tokenizing import TokenPlan
 from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.router import pool as module
-from kvmesh.router.engine import Attempt, Engine
-from kvmesh.router.engine_state import FAILURES_MAX, STALL_S, EngineState
-from kvmesh.router.pool import EnginePool
+from kvmesh.router.engines import pool as module
+from kvmesh.router.engines.engine import Attempt, Engine
+from kvmesh.router.engines.engine_state import FAILURES_MAX, STALL_S, EngineState
+from kvmesh.router.engines.pool import EnginePool
 from tests.support.engine import StubEngine
 
 KEY = {"Authorization": "Bearer sk-1"}

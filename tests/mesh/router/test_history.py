@@ -14,11 +14,12 @@ from aiohttp import web
 
 import kvmesh
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
+from kvmesh.node.web.metrics import exposition_text
 from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, PATHS
 from kvmesh.protocol import queries
-from kvmesh.router import learner, process, self_check
-from kvmesh.router.engine import Attempt
-from kvmesh.web.metrics import exposition_text
+from kvmesh.router import process
+from kvmesh.router.engines import learner, self_check
+from kvmesh.router.engines.engine import Attempt
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.router.site import CHUNK, Site, plain_template
 from tests.support import sessions

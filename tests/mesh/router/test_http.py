@@ -12,10 +12,10 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from kvmesh.router.bodies import Body, BodyMemory
-from kvmesh.router.headers import from_engine
-from kvmesh.router.model_name import model_outside_json
-from kvmesh.router.request_body import RequestBody, open_body
+from kvmesh.router.http.headers import from_engine
+from kvmesh.router.requests.bodies import Body, BodyMemory
+from kvmesh.router.requests.model_name import model_outside_json
+from kvmesh.router.requests.request_body import RequestBody, open_body
 from tests.mesh.router.standalone import ASKED, CHAT, router, through
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until_async

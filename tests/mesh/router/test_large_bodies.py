@@ -7,12 +7,12 @@ import tracemalloc
 
 import pytest
 
+from kvmesh.base.units import MIB
 from kvmesh.prompts.hashes import TEXT_BYTES_MAX
-from kvmesh.router import documents
-from kvmesh.router.documents import DocumentOrders
-from kvmesh.router.model_name import model_outside_json
-from kvmesh.router.request_body import RequestBody
-from kvmesh.units import MIB
+from kvmesh.router.requests import documents
+from kvmesh.router.requests.documents import DocumentOrders
+from kvmesh.router.requests.model_name import model_outside_json
+from kvmesh.router.requests.request_body import RequestBody
 from tests.mesh.router.front_door import CHAT, COMPLETIONS, RawEngine, chat, run
 
 pytestmark = pytest.mark.long

@@ -8,18 +8,18 @@ from random import Random
 
 import pytest
 
+from kvmesh.config.settings import RouterSettings
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys.descriptions import namespace_to_json
-from kvmesh.router import pool as pool_module
-from kvmesh.router.engine import Attempt
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.server import Proxy
-from kvmesh.routing.account import EngineAccount
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.settings import RouterSettings
+from kvmesh.node.scoring.account import EngineAccount
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.prompt import InferenceRequest
+from kvmesh.node.scoring.prompt_router import PromptRouter
+from kvmesh.router.engines import pool as pool_module
+from kvmesh.router.engines.engine import Attempt
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.proxy.server import Proxy
 from tests.mesh.router.fleet import virtual
 from tests.support.chunks import SPACE, range_of
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from kvmesh.router.model_lister import ASKED_MIN
-from kvmesh.router.pool import LIST_AGE_MAX_S
+from kvmesh.router.engines.pool import LIST_AGE_MAX_S
+from kvmesh.router.proxy.model_lister import ASKED_MIN
 from tests.mesh.router.fleet import RoutedEngines, Stub, virtual
 
 pytestmark = pytest.mark.slow  # sends requests over HTTP

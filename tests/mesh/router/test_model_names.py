@@ -7,7 +7,7 @@ from aiohttp import web
 
 from kvmesh.prompts.body import CHAT
 from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.router.engine_state import FAILURES_MAX
+from kvmesh.router.engines.engine_state import FAILURES_MAX
 from tests.mesh.router.site import SPACE, Site
 from tests.support.ports import free_port
 
@@ -69,7 +69,7 @@ def test_model_that_is_no_longer_requested_gives_up_its_metrics(site, monkeypatc
     site.routers["r"].send(CHAT, {"model": "lora", "messages": []})
     assert site.routers["r"].stats()["models"].keys() == {"lora"}
 
-    monkeypatch.setattr("kvmesh.active_rows.IDLE_S", 0)
+    monkeypatch.setattr("kvmesh.base.active_rows.IDLE_S", 0)
     assert site.routers["r"].stats()["models"] == {}
 
 

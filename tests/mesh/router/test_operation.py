@@ -13,11 +13,12 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvmesh.router import bodies, statistics
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.refusal import error_text
-from kvmesh.routing import prompt
-from kvmesh.web import metrics
+from kvmesh.node.scoring import prompt
+from kvmesh.node.web import metrics
+from kvmesh.router import statistics
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.http.refusal import error_text
+from kvmesh.router.requests import bodies
 from tests.mesh.router.standalone import ASKED, CHAT, router
 from tests.support.cluster import Cluster
 from tests.support.engine import StubEngine

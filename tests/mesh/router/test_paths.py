@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from kvmesh.router import paths
+from kvmesh.router.requests import paths
 from tests.mesh.engines.engine_source import every_release
 
 pytestmark = pytest.mark.slow  # they read the engines' source
@@ -57,7 +57,7 @@ def test_every_route_is_classified(release):
     assert len(routes) > 50
     assert not any(re.search(r"(APIRouter|include_router)\([^)]*prefix=", text) for text in texts)
     unknown = sorted(path for path in routes - set(COMPUTED) if not paths.is_known(paths.normalized(path)))
-    assert unknown == [], "add them to mesh/router/paths.py"
+    assert unknown == [], "add them to mesh/router/requests/paths.py"
 
 
 @every_release("vllm")

@@ -6,10 +6,10 @@ import time
 import msgspec
 import pytest
 
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.router import pool
-from kvmesh.router.pool import EnginePool
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
+from kvmesh.router.engines import pool
+from kvmesh.router.engines.pool import EnginePool
 
 
 async def turns(count):

@@ -5,10 +5,10 @@ import socket
 
 import pytest
 
+from kvmesh.base.errors import SettingsError
+from kvmesh.config.settings import RouterSettings
 from kvmesh.node import process
 from kvmesh.router.process import open_router
-from kvmesh.settings import RouterSettings
-from kvmesh.transport.errors import SettingsError
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.slow  # real routers

@@ -10,15 +10,15 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvmesh.router.crashes import Crashes
-from kvmesh.router.learner import KeyLearner, ask_nobody
-from kvmesh.router.pool import EnginePool
+from kvmesh.node.scoring.history import PromptHistories
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.prompt import InferenceRequest
+from kvmesh.router.engines.crashes import Crashes
+from kvmesh.router.engines.learner import KeyLearner, ask_nobody
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.engines.self_check import SelfCheck
 from kvmesh.router.prompt_reader import PromptReader
-from kvmesh.router.request_body import RequestBody
-from kvmesh.router.self_check import SelfCheck
-from kvmesh.routing.history import PromptHistories
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.prompt import InferenceRequest
+from kvmesh.router.requests.request_body import RequestBody
 from tests.support.engine import StubEngine, occupy
 from tests.support.ports import free_port
 

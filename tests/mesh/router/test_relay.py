@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 
-from kvmesh.router import relay, server
-from kvmesh.router.response_reader import ResponseReader
-from kvmesh.router.usage import UsageCorrector
+from kvmesh.router.http.response_reader import ResponseReader
+from kvmesh.router.http.usage import UsageCorrector
+from kvmesh.router.proxy import relay, server
 from tests.mesh.router.fleet import CHAT, EVENTS, RoutedEngines, event
 from tests.support.waiting import wait_until_async
 

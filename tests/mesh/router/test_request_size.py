@@ -5,9 +5,9 @@ from collections import Counter
 
 import pytest
 
-from kvmesh.router.api_keys import Client
-from kvmesh.router.bodies import Body
-from kvmesh.router.engine import Attempt
+from kvmesh.router.engines.engine import Attempt
+from kvmesh.router.http.api_keys import Client
+from kvmesh.router.requests.bodies import Body
 from kvmesh.router.statistics import Record
 from tests.mesh.router.fleet import RoutedEngines, Stub, virtual
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvmesh.router.response_reader import ABORTED, ERROR_EVENT, ResponseReader
+from kvmesh.router.http.response_reader import ABORTED, ERROR_EVENT, ResponseReader
 from tests.mesh.router.fleet import APIS, EVENTS, event
 
 

@@ -6,17 +6,17 @@ from random import Random
 import msgspec
 import pytest
 
+from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.node.scoring.prompt import InferenceRequest
+from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.protocol.engine_report import EngineReport, LoadTerms
 from kvmesh.router.decision import EngineSelector
-from kvmesh.router.pool import EnginePool
-from kvmesh.router.request_head import Head, with_head
+from kvmesh.router.engines.pool import EnginePool
+from kvmesh.router.requests.request_head import Head, with_head
 from kvmesh.router.statistics import Statistics
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
-from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.chunks import SPACE, range_of
 
 CHUNK = SPACE.chunk_tokens

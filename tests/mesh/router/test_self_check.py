@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvmesh.router.self_check import LASTING_REQUESTS_MIN, SelfCheck
+from kvmesh.router.engines.self_check import LASTING_REQUESTS_MIN, SelfCheck
 from kvmesh.router.statistics import FALLBACKS
 
 

@@ -13,9 +13,9 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from kvmesh.router.pool import EnginePool
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.transport.errors import SettingsError
+from kvmesh.base.errors import SettingsError
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.router.engines.pool import EnginePool
 from tests.mesh.router.standalone import ASKED, CHAT, router, through
 from tests.support.engine import StubEngine, occupy
 from tests.support.ports import free_port
@@ -194,8 +194,8 @@ def test_engine_that_refuses_connections_is_logged_as_down_once(
 
 
 def test_gateway_port_requires_the_gateway_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "kvmesh.router.gateway", raising=False)
-    monkeypatch.delattr("kvmesh.router.gateway", raising=False)
+    monkeypatch.delitem(sys.modules, "kvmesh.router.gateway.gateway", raising=False)
+    monkeypatch.delattr("kvmesh.router.gateway.gateway", raising=False)
     monkeypatch.setitem(sys.modules, "grpc", None)
 
     async def run() -> None:

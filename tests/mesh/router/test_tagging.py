@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from kvmesh.prompts.body import CHAT, RESPONSES
 from kvmesh.prompts.generate import as_completion
 from kvmesh.protocol.prompt_tags import SGLANG_HEADER, VLLM_HEADER, PromptTag, split_tag, with_tag
-from kvmesh.router.tagging import tagged, with_rank
+from kvmesh.router.requests.tagging import tagged, with_rank
 
 TAG = PromptTag(b"p" * 12, b"e" * 12)
 PIECES = st.sampled_from(["a", "-kvmesh-", "0" * 24, "-", "0" * 23])

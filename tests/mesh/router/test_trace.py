@@ -10,18 +10,18 @@ from random import Random
 
 import pytest
 
-from kvmesh.cli.trace_files import CUT, TraceFiles
+from kvmesh.base.errors import SettingsError
+from kvmesh.cli.inputs.trace_files import CUT, TraceFiles
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.keys.namespace_set import AttentionWindow, NamespaceSet
+from kvmesh.node.scoring.node_load import NO_LOAD
+from kvmesh.node.scoring.prompt import InferenceRequest
 from kvmesh.prompts.body import CHAT, COMPLETIONS, PATHS
 from kvmesh.prompts.trace_format import ids_of_keys
 from kvmesh.router import process, trace_file
-from kvmesh.router.engine import Engine
+from kvmesh.router.engines.engine import Engine
 from kvmesh.router.trace_entry import TraceEntry, stored_bytes_per_token
 from kvmesh.router.trace_file import TraceFile
-from kvmesh.routing.node_load import NO_LOAD
-from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.transport.errors import SettingsError
 from tests.mesh.router.fleet import RoutedEngines, Stub, virtual
 from tests.mesh.router.site import CHUNK, SPACE, Site
 from tests.support.sessions import BY_PATH

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from kvmesh.router.usage import UsageCorrector
+from kvmesh.router.http.usage import UsageCorrector
 
 
 def corrected(body, piece_bytes, *, is_stream):

@@ -7,12 +7,12 @@ import pytest
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
+from kvmesh.node.scoring.prompt import InferenceRequest
+from kvmesh.node.scoring.prompt_router import PromptRouter
+from kvmesh.node.zones import Zones
 from kvmesh.router.decision import EngineSelector
-from kvmesh.router.pool import EnginePool
+from kvmesh.router.engines.pool import EnginePool
 from kvmesh.router.statistics import Statistics
-from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.prompt_router import PromptRouter
-from kvmesh.zones import Zones
 from tests.mesh.router.role_loads import load
 from tests.support.chunks import SPACE
 

@@ -94,7 +94,7 @@ def limited_rate(host, rate):
 def start_kvmesh(host, words, output, variables, memlock_bytes=resource.RLIM_INFINITY, preparations=()):
     """Start ``kvmesh WORDS`` on a simulated host. The process is forked without an exec, since Python's imports are
     slow under QEMU's emulation. It first calls each of `preparations`, as root."""
-    for module in ("kvmesh.cli.doctor.checks", "kvmesh.node.agent_process"):
+    for module in ("kvmesh.cli.doctor.checks", "kvmesh.agent.process"):
         importlib.import_module(module)
 
     with output.open("w") as file:

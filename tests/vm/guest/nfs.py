@@ -10,8 +10,8 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from kvmesh.disk.holder import DiskUser
-from kvmesh.disk.volume import Volume, aligned_buffer
+from kvmesh.agent.disk.holder import DiskUser
+from kvmesh.agent.disk.volume import Volume, aligned_buffer
 
 from .agents import chain, namespace
 from .hosts import create_hosts, shell, wait_until

@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 
+from kvmesh.base.errors import CallerError
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.transformers.cache import LoadResult
 from kvmesh.engines.transformers.geometry import CacheGeometry
 from kvmesh.engines.transformers.splice.splicer import KnownText, common_tokens, texts_with_runs
 from kvmesh.keys.namespace import Namespace, token_bytes
 from kvmesh.keys.recipes import derived
-from kvmesh.transport.errors import CallerError
 
 if TYPE_CHECKING:
     from kvmesh.keys.namespace import Tokens

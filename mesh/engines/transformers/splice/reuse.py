@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from kvmesh.base.errors import CallerError, KVMeshError, UnsupportedModelError
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.transformers.batch import Row
 from kvmesh.engines.transformers.cache import LoadResult, PrefixLoader, publish
@@ -17,7 +18,6 @@ from kvmesh.engines.transformers.splice.gaps import Gaps
 from kvmesh.engines.transformers.splice.near import PIECE_TOKENS, NearLoader, NearTexts, pieces
 from kvmesh.engines.transformers.splice.splicer import Splicer, texts_with_runs
 from kvmesh.engines.transformers.splice.verdicts import require_check
-from kvmesh.transport.errors import CallerError, KVMeshError, UnsupportedModelError
 
 if TYPE_CHECKING:
     from kvmesh.keys.namespace import Namespace, Tokens

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.transformers.geometry import CacheGeometry
 from kvmesh.engines.transformers.splice.gaps import Gaps, fill
-from kvmesh.transport.errors import UnsupportedModelError
 
 if TYPE_CHECKING:
     from kvmesh.keys.namespace import Tokens

@@ -15,10 +15,10 @@ from typing import Any
 
 import msgspec
 
+from kvmesh.base.errors import SettingsError, UncheckedModelError
+from kvmesh.config.settings import state_dir_default
 from kvmesh.engines.transformers.identity import default_name
 from kvmesh.keys.namespace import Namespace
-from kvmesh.settings import state_dir_default
-from kvmesh.transport.errors import SettingsError, UncheckedModelError
 
 
 class Verdict(msgspec.Struct):

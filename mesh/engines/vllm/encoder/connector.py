@@ -21,6 +21,8 @@ import torch
 import vllm
 from vllm.distributed.ec_transfer.ec_connector import base, metrics
 
+from kvmesh.base.errors import KVMeshError
+from kvmesh.base.supervisor import supervised_thread
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.notices import split_remedy
@@ -45,8 +47,6 @@ from kvmesh.engines.vllm.stats import Counts, PromCounts
 from kvmesh.engines.vllm.weight_watch import WeightWatch
 from kvmesh.engines.weights import RevisionReader
 from kvmesh.keys.namespace import Namespace
-from kvmesh.transport.errors import KVMeshError
-from kvmesh.transport.supervisor import supervised_thread
 
 SAVES_MAX: Final = 64
 """The maximum number of pending saves. While it is reached, new encoder outputs are not saved."""

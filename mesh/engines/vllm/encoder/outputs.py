@@ -3,7 +3,8 @@
 An output has the shape ``[rows, width]``. It is stored in pieces of a fixed number of rows, the last one padded. A part
 of an output is of no use, so all pieces are fetched or none. Its width is in a small chunk of its own, since vLLM does
 not expose it to an engine that only loads. That chunk is read only if the output does not have the expected width: one
-delayed read of 4 bytes makes the agent rate the peer as slow (`kvmesh.fetch.rates`), and refuse to fetch the pieces.
+delayed read of 4 bytes makes the agent rate the peer as slow (`kvmesh.agent.fetch.rates`), and refuse to fetch the
+pieces.
 
 An output is named by a digest of the encoder's input. vLLM's identifier alone is not enough: clients can choose it, and
 the scheduler cannot always detect that.
@@ -24,12 +25,12 @@ from typing import Any, Final, NamedTuple
 
 import torch
 
+from kvmesh.base.errors import KVMeshError, TensorError
+from kvmesh.base.units import GIB
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
 from kvmesh.keys.namespace import Namespace, TensorSpec, salted
-from kvmesh.transport.errors import KVMeshError, TensorError
-from kvmesh.units import GIB
 
 OUTPUT_DEADLINE_S: Final = 1.0
 OUTPUT_GRACE_S: Final = 0.25

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import msgspec
 
+from kvmesh.base.errors import KVMeshError
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.purges import PurgeFollower
 from kvmesh.engines.vllm import internals
@@ -30,7 +31,6 @@ from kvmesh.engines.vllm.purging.prefix_cache import PrefixCache
 from kvmesh.engines.vllm.purging.usage import Scope, Selection, Usage
 from kvmesh.protocol.engine_report import PurgeProgress
 from kvmesh.protocol.queries.purge_log import EVERYTHING, KEPT_MAX, Tombstone
-from kvmesh.transport.errors import KVMeshError
 
 POLL_S: Final = 0.5
 """How often an engine asks its agent for new purges."""

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from kvmesh.base.errors import KVMeshError
 from kvmesh.engines.purges import read_tombstones
 from kvmesh.engines.vllm.purging.fence import Followed
 from kvmesh.engines.vllm.purging.usage import Scope, Selection, Usage
 from kvmesh.protocol.queries.purge_log import Tombstone
-from kvmesh.transport.errors import KVMeshError
 
 if TYPE_CHECKING:
     from kvmesh.client.mesh import Mesh

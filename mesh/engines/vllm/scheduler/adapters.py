@@ -19,13 +19,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from kvmesh.base.bounded import BoundedDict
+from kvmesh.base.errors import UnsupportedModelError
+from kvmesh.base.file_status import exists
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.vllm import internals
 from kvmesh.engines.vllm.messages import UNKNOWN_ADAPTER, AdapterLoads
 from kvmesh.engines.weights import adapter_fingerprint, files_version, local_model_path
-from kvmesh.transport.bounded import BoundedDict
-from kvmesh.transport.errors import UnsupportedModelError
-from kvmesh.transport.file_status import exists
 
 ADAPTERS_MAX: Final = 65_536
 """Beyond this many adapters, the least recently used are forgotten. Requests with new ones then get a salt."""

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
-from kvmesh.settings import is_loopback
+from kvmesh.config.settings import is_loopback
 
 
 def endpoint_of(parallel: Any, url: str, ports: int) -> tuple[str, int]:

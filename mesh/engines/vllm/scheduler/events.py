@@ -21,10 +21,10 @@ from typing import Any, Final
 
 import msgspec
 
-from kvmesh import limits_reached
+from kvmesh.base import limits_reached
+from kvmesh.base.errors import KVMeshError
+from kvmesh.base.supervisor import supervised_thread
 from kvmesh.engines.link import AgentLink
-from kvmesh.transport.errors import KVMeshError
-from kvmesh.transport.supervisor import supervised_thread
 
 EVENT_POLL_S: Final = 0.1
 """The interval between polls of the agent."""

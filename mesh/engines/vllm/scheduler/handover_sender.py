@@ -13,7 +13,7 @@ from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, BlockIds
 from kvmesh.engines.vllm.scheduler.handover.params import tag_of
 from kvmesh.engines.vllm.scheduler.reports import EndedPrefill
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
-from kvmesh.engines.vllm.scheduler.saves import SavePlanner
+from kvmesh.engines.vllm.scheduler.saving.saves import SavePlanner
 from kvmesh.protocol.handover import ID_CHARS_MAX, ID_FIELD, Chain, Handover, PrefillEnd, new_handover_id
 
 HANDOVER_HOLD_S: Final = 10.0

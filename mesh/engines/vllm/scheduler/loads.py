@@ -27,7 +27,7 @@ from kvmesh.engines.vllm.messages import (
     StepReport,
     WorkerCacheSpec,
 )
-from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup, tail_slice
+from kvmesh.engines.vllm.scheduler.lookup.prefix_lookup import PrefixLookup, tail_slice
 from kvmesh.engines.vllm.scheduler.request_lookups import RequestLookups
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
 from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings

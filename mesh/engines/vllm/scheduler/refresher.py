@@ -15,8 +15,8 @@ import itertools
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from kvmesh.engines.vllm.scheduler.lookups import QUEUE_HEAD_REQUESTS
-from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
+from kvmesh.engines.vllm.scheduler.lookup.lookups import QUEUE_HEAD_REQUESTS
+from kvmesh.engines.vllm.scheduler.lookup.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
 
 LOOKUP_FRESH_S: Final = 0.025

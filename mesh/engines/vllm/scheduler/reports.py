@@ -18,6 +18,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvmesh.base.errors import AgentUnavailableError, KVMeshError
+from kvmesh.base.supervisor import supervised_thread
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
@@ -25,16 +27,16 @@ from kvmesh.engines.resaves import MemoryCheck
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
 from kvmesh.engines.vllm.purging.engine_purges import EnginePurges
 from kvmesh.engines.vllm.purging.fence import Fence
-from kvmesh.engines.vllm.scheduler.active_saves import BlockPool
 from kvmesh.engines.vllm.scheduler.block_usage import block_usage
-from kvmesh.engines.vllm.scheduler.checkpoints import Checkpoints
 from kvmesh.engines.vllm.scheduler.handover.params import handover_of
 from kvmesh.engines.vllm.scheduler.health import EngineHealth
-from kvmesh.engines.vllm.scheduler.keeping import Keeping, send_keeping
-from kvmesh.engines.vllm.scheduler.lookups import LookupClient
-from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
+from kvmesh.engines.vllm.scheduler.lookup.lookups import LookupClient
+from kvmesh.engines.vllm.scheduler.lookup.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, is_warm_up
-from kvmesh.engines.vllm.scheduler.saves import savers_of
+from kvmesh.engines.vllm.scheduler.saving.active_saves import BlockPool
+from kvmesh.engines.vllm.scheduler.saving.checkpoints import Checkpoints
+from kvmesh.engines.vllm.scheduler.saving.keeping import Keeping, send_keeping
+from kvmesh.engines.vllm.scheduler.saving.saves import savers_of
 from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
@@ -42,8 +44,6 @@ from kvmesh.keys.request_chain import RequestChain
 from kvmesh.protocol.engine_report import REPORT_BYTES_MAX, EngineReport, LoadTerms
 from kvmesh.protocol.handover import PrefillEnd, Role
 from kvmesh.protocol.prompt_tags import PromptTag
-from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
-from kvmesh.transport.supervisor import supervised_thread
 
 ENGINE_LOAD_INTERVAL_S: Final = 0.5
 """The interval between a busy engine's reports of its queue."""

@@ -15,13 +15,13 @@ from typing import Any
 
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
-from kvmesh.engines.vllm.scheduler.arrivals import Arrivals
-from kvmesh.engines.vllm.scheduler.chains import Media
 from kvmesh.engines.vllm.scheduler.handover.params import handover_of, is_for_decoder
 from kvmesh.engines.vllm.scheduler.handover.wait import HandoverWait
+from kvmesh.engines.vllm.scheduler.lookup.arrivals import Arrivals
+from kvmesh.engines.vllm.scheduler.lookup.chains import Media
+from kvmesh.engines.vllm.scheduler.lookup.lookups import QUEUE_HEAD_REQUESTS, LookupClient
+from kvmesh.engines.vllm.scheduler.lookup.prefix_lookup import FindSpaces, PrefixLookup
 from kvmesh.engines.vllm.scheduler.lookup_wait import LookupWait
-from kvmesh.engines.vllm.scheduler.lookups import QUEUE_HEAD_REQUESTS, LookupClient
-from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces, PrefixLookup
 from kvmesh.engines.vllm.scheduler.refresher import LookupRefresher
 from kvmesh.engines.vllm.scheduler.reports import Reporter, tagged_report
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, hit_tokens_max

@@ -10,8 +10,8 @@ from typing import Any, Final
 from kvmesh.engines.hints import Hint, hint_in, marks_warm_up
 from kvmesh.engines.vllm.messages import CacheId
 from kvmesh.engines.vllm.purging.fence import Fence
-from kvmesh.engines.vllm.scheduler.chains import Media
-from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces, PrefixLookup
+from kvmesh.engines.vllm.scheduler.lookup.chains import Media
+from kvmesh.engines.vllm.scheduler.lookup.prefix_lookup import FindSpaces, PrefixLookup
 from kvmesh.protocol.prompt_tags import PromptTag, split_tag
 
 REQUEST_FIELDS: Final = (

@@ -13,18 +13,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from kvmesh.base.bounded import BoundedDict
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.vllm.messages import CacheId, WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.adapters import LoadedAdapters
-from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces
+from kvmesh.engines.vllm.scheduler.lookup.prefix_lookup import FindSpaces
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.weights import RevisionReader
 from kvmesh.keys.namespace import Namespace, salted
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol.messages import SERVED_MODELS_MAX
-from kvmesh.transport.bounded import BoundedDict
-from kvmesh.transport.errors import UnsupportedModelError
 
 ADAPTERS_TOLD_MAX: Final = 32
 """At most this many of the most recently used LoRA adapters are reported to routers."""

@@ -12,13 +12,13 @@ from typing import Any
 
 import msgspec
 
+from kvmesh.base.errors import KVMeshError
+from kvmesh.base.supervisor import supervised_thread
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.purging.engine_purges import EnginePurges
 from kvmesh.engines.vllm.scheduler.health import EngineHealth
 from kvmesh.engines.vllm.scheduler.reports import ENGINE_LOAD_INTERVAL_S
 from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.transport.errors import KVMeshError
-from kvmesh.transport.supervisor import supervised_thread
 
 
 class UnsharedReporter:

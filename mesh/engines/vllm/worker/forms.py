@@ -22,13 +22,13 @@ from typing import Any, Final, NamedTuple
 
 import torch
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.vllm import identity, kinds
 from kvmesh.engines.vllm.kinds import LayerKind
 from kvmesh.engines.vllm.messages import WorkerCacheSpec, saved_blocks
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.staging import StagingBuffers
-from kvmesh.transport.errors import UnsupportedModelError
 
 FORMS_MAX: Final = 64
 """The maximum number of block formats (forms) per kind of layers. Form f of kind k is numbered ``k * FORMS_MAX + f``,

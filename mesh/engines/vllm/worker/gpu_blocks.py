@@ -2,8 +2,8 @@
 
 A batch crosses the bus through a staging buffer, and one kernel scatters or gathers all its blocks. That needs a single
 flat index over heads, layers and blocks, because torch splits an operation into several kernels until each operand
-spans under 2 GiB, and exempts only the indexed dimension. On the fallback path (`kvmesh.client.cuda`), each layer of
-each chunk is copied by a separate call.
+spans under 2 GiB, and exempts only the indexed dimension. On the fallback path (`kvmesh.client.gpu.cuda`), each layer
+of each chunk is copied by a separate call.
 
 A chunk that is larger than a staging buffer (`staging`) is cut between its heads, or between the layers of a head.
 
@@ -22,9 +22,9 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import torch
 
-from kvmesh.client import cuda
+from kvmesh.base.errors import UnsupportedModelError
+from kvmesh.client.gpu import cuda
 from kvmesh.engines.vllm.worker.staging import StagingBuffer, StagingBuffers
-from kvmesh.transport.errors import UnsupportedModelError
 
 BlockIds = Sequence[Sequence[int]]
 Wait = Callable[[], object]

@@ -13,13 +13,13 @@ from typing import Final, TypeVar
 import numpy as np
 import torch
 
+from kvmesh.base.errors import KVMeshError
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan, StepReport
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.keys.namespace import Namespace, TensorSpec
-from kvmesh.transport.errors import KVMeshError
 
 BLOCK_TOKENS: Final = 16
 CHUNK_BLOCKS: Final = 16

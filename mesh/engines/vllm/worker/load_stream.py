@@ -26,14 +26,14 @@ from typing import Final
 
 import torch
 
+from kvmesh.base.errors import KVMeshError
+from kvmesh.base.units import MIB
 from kvmesh.engines.link import CACHED_SHARE, AgentLink, LoadedChunks, OpenLoad
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, LoadPart
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
+from kvmesh.protocol.arena import page_aligned
 from kvmesh.protocol.reasons import Reason
-from kvmesh.store.extents import page_aligned
-from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import DEADLINE_MAX_S
-from kvmesh.units import MIB
 
 ENGINE_LOAD_THREADS: Final = 4
 """The number of loads that one worker streams concurrently; additional loads share these threads round-robin. A second

@@ -20,9 +20,9 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
+from kvmesh.base.errors import KVMeshError, UnsupportedModelError
 from kvmesh.engines.vllm.worker.gpu_blocks import BlockIds, GpuBlocks, Wait
 from kvmesh.engines.vllm.worker.staging import StagingBuffers
-from kvmesh.transport.errors import KVMeshError, UnsupportedModelError
 
 
 class PagedCache:

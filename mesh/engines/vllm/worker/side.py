@@ -12,13 +12,13 @@ from typing import Any
 
 import torch
 
-from kvmesh.client import registration
+from kvmesh.base.errors import KVMeshError
+from kvmesh.client.gpu import registration
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm import identity, internals
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.worker import adapters, forms
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
-from kvmesh.transport.errors import KVMeshError
 
 log = logging.getLogger("vllm.kvmesh")
 

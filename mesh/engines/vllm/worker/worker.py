@@ -33,9 +33,11 @@ from typing import Any, Final
 
 import torch
 
+from kvmesh.base.errors import AgentUnavailableError, KVMeshError
 from kvmesh.client.mesh import Mesh
 from kvmesh.client.results import PutResult
 from kvmesh.client.tensors import BatchWriter
+from kvmesh.cost.price import PrefillCost, chunks_worth_loading
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import NO_ROOM, Outage
 from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, HeadSlice, LoadSource, SaveJob, StepPlan, StepReport
@@ -43,9 +45,7 @@ from kvmesh.engines.vllm.purging.save_check import BlockSaveCheck
 from kvmesh.engines.vllm.worker.load_queue import LoadQueue
 from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS, LoadStream
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
-from kvmesh.fetch.price import PrefillCost, chunks_worth_loading
 from kvmesh.keys.namespace import with_parents
-from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 
 SAVE_CHUNKS_MAX: Final = 64
 """A save of more chunks is split into several puts, so that its first chunks can be loaded early and no worker reserves

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
+from kvmesh.base.errors import AgentUnavailableError, UnreachableError, VersionMismatchError
 from kvmesh.cli.doctor import checks, endpoints, host, software
 from kvmesh.cli.doctor.endpoints import Addresses
 from kvmesh.cli.doctor.finding import Finding
 from kvmesh.cli.doctor.running import check_running
 from kvmesh.node.host import Gpu, HostFacts
-from kvmesh.transport.errors import AgentUnavailableError, UnreachableError, VersionMismatchError
 from tests.mesh.cli.fakes import FakeClusterClient, findings_of
 from tests.support.ports import free_port
 

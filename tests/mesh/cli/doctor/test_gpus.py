@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvmesh.cli.doctor import gpus
-from kvmesh.client import cuda
+from kvmesh.client.gpu import cuda
 from kvmesh.engines.vllm.worker.gpu_check import Shape
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from tests.mesh.cli.fakes import Cli

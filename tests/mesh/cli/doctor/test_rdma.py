@@ -8,10 +8,10 @@ from typing import get_args
 import pytest
 
 from kvmesh.cli.doctor import running
-from kvmesh.problems.resources import RDMA_REMEDIES
+from kvmesh.node.problems.resources import RDMA_REMEDIES
+from kvmesh.node.web.metrics import exposition_text
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.nixl.status import RdmaState, RdmaStatus
-from kvmesh.web.metrics import exposition_text
 from tests.mesh.cli.fakes import findings_of
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until

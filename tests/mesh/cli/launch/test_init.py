@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh import config_file
-from kvmesh.config_file import client_settings, find_config
+from kvmesh.config import file as config_file
+from kvmesh.config.file import client_settings, find_config
 from tests.deploy.support import settings_of
 
 

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.sglang import identity
 from kvmesh.engines.sglang.memory import HostPages
 from kvmesh.engines.sglang.spaces import PoolSpaces
 from kvmesh.keys.namespace import Namespace
-from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.sglang.support import host_pool, save_model, server_args, storage_config, weights_read
 
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import torch
 
+from kvmesh.base.errors import CorruptChunkError, LeaseError, UnsupportedModelError
 from kvmesh.engines.sglang.memory import HostPages
 from kvmesh.engines.sglang.pool_storage import TransferStats
 from kvmesh.keys.namespace import Namespace
-from kvmesh.transport.errors import CorruptChunkError, LeaseError, UnsupportedModelError
 from tests.mesh.engines.sglang.pool_storage import cache
 from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
 

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from torch.distributed import HashStore
 
+from kvmesh.base.errors import KVMeshError
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.sglang import labels, pool_storage, purges, ranks, reports
 from kvmesh.keys.descriptions import tag_of
@@ -15,11 +16,10 @@ from kvmesh.keys.salt_marks import salt_mark
 from kvmesh.protocol.prompt_tags import PromptTag, with_tag
 from kvmesh.protocol.queries import LoadQuery
 from kvmesh.protocol.queries.purge_log import Tombstone, TombstonesAnswer, TombstonesQuery, new_id
-from kvmesh.transport.errors import KVMeshError
+from tests.mesh.agent.tiers.support import Node
 from tests.mesh.engines.sglang.fixtures import attach, model
 from tests.mesh.engines.sglang.scheduler import Request, Scheduler
 from tests.mesh.engines.sglang.support import PAGE, PAGES, host_pool, places, server_args
-from tests.mesh.tiers.support import Node
 from tests.support.waiting import wait_until
 
 __all__ = ["attach", "model"]

@@ -16,7 +16,7 @@ import torch
 
 import kvmesh
 from kvmesh.cli.explain import predict
-from kvmesh.cli.prompts import TokenizedPrompt
+from kvmesh.cli.flags.prompts import TokenizedPrompt
 from kvmesh.engines.notices import Notices
 from kvmesh.keys import prompts
 from kvmesh.protocol.engine_report import EngineReport
@@ -431,7 +431,7 @@ def test_a_prefill_server_with_an_engine_url_gets_a_warning(agents, attach, mode
 
 def test_routers_learn_the_url_of_an_engine_that_its_agent_refuses(agents, attach, monkeypatch) -> None:
     agent = agents.start("a")
-    monkeypatch.setattr("kvmesh.sessions.handshake.AGENT_PROTOCOL_VERSION", 99)
+    monkeypatch.setattr("kvmesh.agent.sessions.handshake.AGENT_PROTOCOL_VERSION", 99)
 
     attach("a", host_pool("page_first"), extra={"engine_url": "http://node1:8000"})
 

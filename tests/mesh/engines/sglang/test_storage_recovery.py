@@ -5,11 +5,11 @@ import threading
 
 import pytest
 
+from tests.mesh.agent.tiers.drains import keys_on
+from tests.mesh.agent.tiers.support import Node
 from tests.mesh.engines.sglang import support as engine
 from tests.mesh.engines.sglang.fixtures import attach, model, rank
 from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
-from tests.mesh.tiers.drains import keys_on
-from tests.mesh.tiers.support import Node
 from tests.support.waiting import wait_until
 
 if True:  # after the support module, which makes SGLang importable

@@ -11,6 +11,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from kvmesh.base.errors import AgentUnavailableError
 from kvmesh.engines.transformers.batch import (
     PromptPart,
     Row,
@@ -21,7 +22,6 @@ from kvmesh.engines.transformers.batch import (
     without_filling,
 )
 from kvmesh.engines.transformers.model import Generation, MeshModel
-from kvmesh.transport.errors import AgentUnavailableError
 from tests.mesh.engines.support import CHUNK, MeshStandIn, llama, make_llama, padded, prompt
 
 pytestmark = pytest.mark.model

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 import torch
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.transformers.compat import restore_states
 from kvmesh.engines.transformers.geometry import inspect_model
 from kvmesh.engines.transformers.known_code import unknown_part
 from kvmesh.engines.transformers.model import Generation, MeshModel
 from kvmesh.engines.transformers.states import StateLoader
-from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.support import CHUNK, MeshStandIn, build, padded, prompt
 from tests.support.agents import LocalAgents
 

@@ -9,11 +9,11 @@ import torch
 from transformers import StoppingCriteriaList
 from transformers.generation.stopping_criteria import MaxLengthCriteria
 
+from kvmesh.base.errors import AgentUnavailableError, ChunkTooLargeError
+from kvmesh.base.limits import ENGINE_DEADLINE_MIN_S
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.transformers import bypass
 from kvmesh.engines.transformers.model import MeshModel
-from kvmesh.limits import ENGINE_DEADLINE_MIN_S
-from kvmesh.transport.errors import AgentUnavailableError, ChunkTooLargeError
 from tests.mesh.engines.support import CHUNK, MeshStandIn, llama, make_llama, prompt
 
 pytestmark = pytest.mark.model

@@ -8,10 +8,10 @@ import pytest
 import torch
 import transformers
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.transformers.geometry import inspect_model
 from kvmesh.engines.transformers.identity import default_name, fingerprint
 from kvmesh.engines.transformers.model import MeshModel
-from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.support import CHUNK, MeshStandIn, build, llama, llama_config, make_llama
 
 pytestmark = pytest.mark.model

@@ -15,7 +15,7 @@ PAGE = 4096
 def patient(monkeypatch):
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_WAIT_S", 5.0)
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
-    monkeypatch.setattr("kvmesh.fetch.load_policy.ENGINE_DEADLINE_MIN_S", 10.0)
+    monkeypatch.setattr("kvmesh.cost.load_policy.ENGINE_DEADLINE_MIN_S", 10.0)
 
 
 class Pair:

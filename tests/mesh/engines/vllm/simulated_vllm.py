@@ -25,7 +25,7 @@ import torch
 
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, CacheId, StepPlan, StepReport, WorkerCacheSpec
-from kvmesh.engines.vllm.scheduler.lookups import LookupClient
+from kvmesh.engines.vllm.scheduler.lookup.lookups import LookupClient
 from kvmesh.engines.vllm.scheduler.scheduler import MeshConnectorScheduler
 from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.engines.vllm.sharding import space_of

@@ -5,11 +5,11 @@ from types import SimpleNamespace as Fields
 
 import pytest
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.vllm.scheduler.adapters import LoadedAdapters
 from kvmesh.engines.weights import adapter_fingerprint
 from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.transport.errors import UnsupportedModelError
 
 
 class Request:

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import torch
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.kinds import alignment, kinds_of
-from kvmesh.engines.vllm.scheduler.chains import chain_of
+from kvmesh.engines.vllm.scheduler.lookup.chains import chain_of
 from kvmesh.engines.vllm.sharding import head_slice, source_shards, space_of
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
-from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.vllm.configs import (
     CACHE,
     VERSION,

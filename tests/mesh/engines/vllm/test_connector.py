@@ -17,12 +17,12 @@ import pytest
 import torch
 
 import kvmesh.engines.vllm
+from kvmesh.base.errors import KVMeshError
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.messages import StepPlan
-from kvmesh.engines.vllm.scheduler.arrivals import ARRIVALS_MAX
+from kvmesh.engines.vllm.scheduler.lookup.arrivals import ARRIVALS_MAX
 from kvmesh.protocol.prompt_tags import PromptTag, with_tag
 from kvmesh.protocol.queries import PromptKeysQuery
-from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.stalled_agents import no_answers
 from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
 from tests.mesh.engines.vllm.engine_core import EngineCore
@@ -441,7 +441,7 @@ def test_connector_under_an_unknown_release_still_reports_its_model_and_why(star
 
 
 def test_routers_learn_the_url_of_an_engine_that_its_agent_refuses(start, agents, monkeypatch) -> None:
-    monkeypatch.setattr("kvmesh.sessions.handshake.AGENT_PROTOCOL_VERSION", 99)
+    monkeypatch.setattr("kvmesh.agent.sessions.handshake.AGENT_PROTOCOL_VERSION", 99)
 
     start(engine_url="http://node1:8000").step({})
 

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from kvmesh.engines.vllm.purging import engine_purges
-from kvmesh.engines.vllm.scheduler import saves
+from kvmesh.engines.vllm.scheduler.saving import saves
 from kvmesh.engines.vllm.worker import forms
 from kvmesh.protocol.handover import Handover
 from tests.support.waiting import wait_until

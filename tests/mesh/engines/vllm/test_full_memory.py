@@ -5,11 +5,11 @@ import logging
 
 import pytest
 
-from kvmesh import limits_reached
+from kvmesh.agent.store.duplicates import READ_PAUSE_S
+from kvmesh.base import limits_reached
 from kvmesh.engines.vllm.scheduler import refresher
-from kvmesh.engines.vllm.scheduler.lookups import QUEUE_HEAD_REQUESTS
+from kvmesh.engines.vllm.scheduler.lookup.lookups import QUEUE_HEAD_REQUESTS
 from kvmesh.keys.namespace import ROOT_KEY
-from kvmesh.store.duplicates import READ_PAUSE_S
 from tests.mesh.engines.vllm.pair import patient
 from tests.steady.hosts import PromptKeys, watch_reports
 from tests.support.long_engine import CHUNK, Layers, LongEngine, text

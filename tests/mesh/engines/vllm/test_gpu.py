@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 
-from kvmesh.client import cuda
+from kvmesh.client.gpu import cuda
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
 from kvmesh.engines.vllm.scheduler import lookup_wait
@@ -429,7 +429,7 @@ def test_faulty_gpu_falls_back_to_pageable_copies_and_loads_correct_bytes(
 ) -> None:
     monkeypatch.setattr(cuda, "STEP_BYTES", 768)  # chunks have 1,024 bytes
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
-    monkeypatch.setattr("kvmesh.fetch.load_policy.ENGINE_DEADLINE_MIN_S", 10.0)
+    monkeypatch.setattr("kvmesh.cost.load_policy.ENGINE_DEADLINE_MIN_S", 10.0)
     gpu.runtime.faults.add(fault)
     agents.start("a", memory=256 << 10, allocated=True)
     wrong, loaded = run_engines(1, drafter=True, asynchronous=True, connect=lambda: agents.mesh("a"))

@@ -7,10 +7,10 @@ import contextlib
 import pytest
 
 from kvmesh.protocol.handover import Handover
+from tests.mesh.agent.tiers.support import SPACE, chain
 from tests.mesh.engines.vllm.fixtures import text
 from tests.mesh.engines.vllm.pair import PAGE, Pair, hand_over, pair, patient, sources
 from tests.mesh.engines.vllm.pool import HYBRID
-from tests.mesh.tiers.support import SPACE, chain
 from tests.support import content
 from tests.support.waiting import wait_until
 

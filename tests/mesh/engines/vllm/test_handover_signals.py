@@ -10,9 +10,9 @@ import pytest
 from kvmesh.engines.vllm.scheduler.handover import waiter as handover_waiter
 from kvmesh.engines.vllm.scheduler.handover.wait import End
 from kvmesh.protocol.handover import ID_FIELD, Handover, handover_in
+from tests.mesh.agent.tiers.support import SPACE, chain
 from tests.mesh.engines.vllm.fixtures import text
 from tests.mesh.engines.vllm.pair import Pair, pair, patient
-from tests.mesh.tiers.support import SPACE, chain
 from tests.support import content
 from tests.support.waiting import wait_until
 

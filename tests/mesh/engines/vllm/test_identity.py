@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 import torch
 
+from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.engines.notices import Notices
 from kvmesh.engines.vllm import identity, media
 from kvmesh.engines.vllm.scheduler.adapters import LoadedAdapters
 from kvmesh.engines.vllm.scheduler.spaces import CacheSpaces
 from kvmesh.engines.weights import adapter_fingerprint, weight_files
-from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.vllm.configs import (
     CACHE,
     config_of,

@@ -8,7 +8,7 @@ import pytest
 
 from kvmesh.engines.vllm import internals
 from kvmesh.engines.vllm.scheduler.reports import ENGINE_TELL_S
-from kvmesh.routing.loads import LOAD_FRESH_S
+from kvmesh.node.scoring.loads import LOAD_FRESH_S
 
 
 @pytest.mark.parametrize(("timeout_s", "linger_s"), [(0, 0), (4, 2), (300, 5)])

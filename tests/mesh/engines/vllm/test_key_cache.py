@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from kvmesh.engines.vllm.scheduler import key_cache
-from kvmesh.engines.vllm.scheduler.chains import chain_of
-from kvmesh.engines.vllm.scheduler.key_cache import SEGMENT_CHUNKS, KeyCache, segments_of
+from kvmesh.engines.vllm.scheduler.lookup import key_cache
+from kvmesh.engines.vllm.scheduler.lookup.chains import chain_of
+from kvmesh.engines.vllm.scheduler.lookup.key_cache import SEGMENT_CHUNKS, KeyCache, segments_of
 from tests.support.chunks import SPACE
 
 SEGMENT = SEGMENT_CHUNKS * SPACE.chunk_tokens

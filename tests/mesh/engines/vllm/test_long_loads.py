@@ -9,11 +9,11 @@ from contextlib import ExitStack
 
 import pytest
 
+from kvmesh.agent.fetch.rates import PeerPath, Rates
+from kvmesh.cost import load_policy
 from kvmesh.engines import rate
 from kvmesh.engines.vllm.scheduler import lookup_wait
 from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS, LEASED_SHARE, LoadStream
-from kvmesh.fetch import load_policy
-from kvmesh.fetch.rates import PeerPath, Rates
 from kvmesh.keys.namespace import Namespace
 from tests.support.agents import MIB
 from tests.support.long_engine import CHUNK, CHUNK_BYTES, LLAMA_70B, TP, LongEngine, Pace, text
@@ -178,7 +178,9 @@ def test_configured_deadline_truncates_load_to_prefix_common_to_all_shards(site,
             stream.began_at -= 60
 
     after_each_piece(monkeypatch, pass_the_deadline)
-    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.lookups._prefetch", lambda *_: None)  # only the load fetches
+    monkeypatch.setattr(
+        "kvmesh.engines.vllm.scheduler.lookup.lookups._prefetch", lambda *_: None
+    )  # only the load fetches
     assert site.explain(engine, prompt)["deadline_s"] == 60
     request = engine.answer(prompt)
     assert request.loaded_tokens == 128 * CHUNK  # the second piece was already in flight

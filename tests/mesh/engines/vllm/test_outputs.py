@@ -14,12 +14,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from kvmesh.agent.fetch.rates import RATE_WINDOW_S_LONG
+from kvmesh.base.errors import KVMeshError
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm.encoder import outputs
 from kvmesh.engines.vllm.encoder.outputs import EncoderOutputs, Medium, OutputLookups
 from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
-from kvmesh.fetch.rates import RATE_WINDOW_S_LONG
-from kvmesh.transport.errors import KVMeshError
 from tests.support.agents import LocalAgents
 from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until

@@ -16,28 +16,28 @@ import msgspec
 import pytest
 import torch
 
+from kvmesh.agent.fetch.rates import PeerPath, Rates
 from kvmesh.cli.explain import predict
-from kvmesh.cli.prompts import TokenizedPrompt
+from kvmesh.cli.flags.prompts import TokenizedPrompt
 from kvmesh.discovery import Run
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import HeadSlice, SaveJob, WorkerCacheSpec
-from kvmesh.engines.vllm.scheduler.lookups import LookupClient
-from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
+from kvmesh.engines.vllm.scheduler.lookup.lookups import LookupClient
+from kvmesh.engines.vllm.scheduler.lookup.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.spaces import CacheSpaces
 from kvmesh.engines.vllm.scheduler.step_timer import StepTimer
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
-from kvmesh.fetch.rates import PeerPath, Rates
 from kvmesh.keys.namespace_set import NamespaceSet
+from kvmesh.node.scoring.node_load import NodeLoad
+from kvmesh.node.scoring.node_selector import NodeSelector
+from kvmesh.node.scoring.prompt import InferenceRequest
+from kvmesh.node.scoring.route import prompt_maker
+from kvmesh.node.scoring.score import Candidate
 from kvmesh.protocol import queries
 from kvmesh.protocol.engine_report import EngineReport, LoadTerms
-from kvmesh.routing.node_load import NodeLoad
-from kvmesh.routing.node_selector import NodeSelector
-from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.route import prompt_maker
-from kvmesh.routing.score import Candidate
 from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
 
 __all__ = ["fake_mesh", "start"]
@@ -256,7 +256,7 @@ def test_in_flight_load_halves_the_estimated_bandwidth_for_the_next_load(hosts, 
 def test_router_and_engine_estimate_the_same_fetch_time(hosts, caches, monkeypatch):
     priced = []
     monkeypatch.setattr(
-        "kvmesh.fetch.load_policy.chunks_worth_loading", lambda s, *_, **__: priced.append(s[-1]) or CHUNKS
+        "kvmesh.cost.load_policy.chunks_worth_loading", lambda s, *_, **__: priced.append(s[-1]) or CHUNKS
     )
     hosts.put("b", range(TP), caches)
     hosts.offered(caches, tokens_per_s=1)

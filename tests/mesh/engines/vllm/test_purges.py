@@ -5,6 +5,7 @@ from types import SimpleNamespace as Fields
 
 import pytest
 
+from kvmesh.base.errors import CallerError
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.purging import engine_purges
 from kvmesh.engines.vllm.purging.engine_purges import EnginePurges
@@ -15,7 +16,6 @@ from kvmesh.engines.vllm.scheduler.unshared import UnsharedReporter
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.protocol.engine_report import EngineReport, PurgeProgress
 from kvmesh.protocol.queries.purge_log import Tombstone, TombstonesQuery, new_id
-from kvmesh.transport.errors import CallerError
 from tests.mesh.engines.vllm.fixtures import fake_mesh, text
 from tests.mesh.engines.vllm.interface import BlockPool, kv_cache_manager
 from tests.mesh.engines.vllm.pool import MODELS

@@ -10,8 +10,8 @@ import pytest
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.scheduler import lookup_wait, refresher
 from kvmesh.engines.vllm.sharding import space_of
+from kvmesh.node.web.metrics import exposition_text
 from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.web.metrics import exposition_text
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
 from tests.mesh.engines.vllm.pair import pair, patient, sources

@@ -16,8 +16,8 @@ import msgspec
 import pytest
 import torch
 
+from kvmesh.agent.kv_events.gpu_cache import EngineCache
 from kvmesh.keys.descriptions import namespace_from_json
-from kvmesh.kv_events.gpu_cache import EngineCache
 from tests.mesh.conftest import agents
 from tests.support.agents import LocalAgents
 from tests.support.waiting import wait_until

@@ -438,7 +438,7 @@ def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
 ):
     """Three engines take turns, with random shared prefixes, budgets, parallel sizes, failures and aborts."""
     # The test ends before the cached list of tensor-parallel sizes expires, so no engine would load from another size.
-    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.lookups.ENGINE_SHARDINGS_S", 0.0)
+    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.lookup.lookups.ENGINE_SHARDINGS_S", 0.0)
     rng.seed(f"{rng.random()} {seed}")
     sizes = (1, 2, 4, 8) if kinds is not HYBRID else (rng.choice((1, 2, 8)),)  # states cannot be resharded
     engines = [

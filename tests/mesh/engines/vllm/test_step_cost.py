@@ -11,8 +11,8 @@ from kvmesh.engines import link
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import HeadSlice, SaveJob, StepPlan
 from kvmesh.engines.vllm.scheduler import lookup_wait
-from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
-from kvmesh.engines.vllm.scheduler.saves import SavePlanner
+from kvmesh.engines.vllm.scheduler.lookup.prefix_lookup import PrefixLookup
+from kvmesh.engines.vllm.scheduler.saving.saves import SavePlanner
 from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
 from tests.mesh.engines.vllm.pool import MODELS
 from tests.mesh.engines.vllm.simulated_vllm import CHUNK

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
+from kvmesh.base.limits import TAIL_TTL_S
 from kvmesh.keys.descriptions import describe, mismatch_notes
-from kvmesh.limits import TAIL_TTL_S
 from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 from tests.mesh.engines.vllm.pool import BLOCK
 from tests.mesh.engines.vllm.simulated_vllm import CHUNK, SimulatedVllm

@@ -1,0 +1,1 @@
+"""Fetches chunks from peers: finds holders, plans the reads, and measures bandwidth."""

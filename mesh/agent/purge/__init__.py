@@ -1,0 +1,1 @@
+"""Deletes the chunks that purges cover, from memory and disks."""

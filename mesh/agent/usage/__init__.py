@@ -1,0 +1,1 @@
+"""Records what engines report: their load and requests, and the prefixes and tenants that hit."""

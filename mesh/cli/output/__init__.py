@@ -1,0 +1,1 @@
+"""Prints results: JSON, tables, progress and logs."""

@@ -1,0 +1,1 @@
+"""Copies chunks between the arena and GPUs, and registers the arena for that."""

@@ -1,0 +1,1 @@
+"""Decides whether a fetch beats prefill. Agents, engines and routers share these pure functions."""

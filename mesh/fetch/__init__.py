@@ -1,1 +1,0 @@
-"""Fetches chunks from peers: finds holders, compares fetch and prefill time, plans the reads."""

@@ -1,0 +1,1 @@
+"""Answers queries about the cluster: members, chunk locations, miss reasons and hit rates."""

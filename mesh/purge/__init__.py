@@ -1,1 +1,0 @@
-"""Records purges, passes them on, and deletes the chunks that they cover."""

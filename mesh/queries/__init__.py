@@ -1,1 +1,0 @@
-"""Handles cluster queries: chunk locations, miss reasons, hit rate and prefill time saved."""

@@ -1,0 +1,1 @@
+"""HTTP between clients, the router and engines: headers, connections, errors, responses."""

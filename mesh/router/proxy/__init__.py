@@ -1,0 +1,1 @@
+"""The OpenAI-compatible proxy, which forwards requests and retries them."""

@@ -1,0 +1,1 @@
+"""Reads an inference request: its path, body, model and size."""

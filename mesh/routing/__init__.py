@@ -1,4 +1,0 @@
-"""Selects an engine for a prompt, by its expected TTFT and by the delay that it causes other requests.
-
-`kvmesh.router`, ``kvmesh route`` and ``replay`` share one routing rule. Start reading at `score` and `prompt_router`.
-"""

@@ -1,0 +1,1 @@
+"""Programs that commands run beside a cluster, or without one."""

@@ -1,0 +1,120 @@
+"""What each engine answers without kvmesh's help. It is found once, however many pairs the engine is in.
+
+All engines of a model get the same document and questions, each under a salt of its own. So one prefill is both an
+engine's own reference and the copy that another engine loads. Methods raise `KVMeshError`. Thread-safe.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from kvmesh.protocol import queries
+from kvmesh.tools.answers import transfer
+from kvmesh.tools.answers.examinee import Copy, Examinee
+from kvmesh.tools.answers.questions import Answer, Question
+from kvmesh.tools.answers.quiz import Quiz, make_quiz, shape_of
+from kvmesh.tools.answers.replicas import Agents, Replica
+from kvmesh.tools.answers.selection import Asked, choose_questions
+from kvmesh.tools.answers.threads import Once
+from kvmesh.tools.answers.verdict import OwnAnswers
+
+
+class Baseline(NamedTuple):
+    """One engine's own prefill of the document."""
+
+    copy: Copy
+    questions: list[Question]
+    answers: OwnAnswers
+    without_facts: list[Answer]
+    """The answers without the document, of the engine that has chosen the questions."""
+    is_reloaded: bool
+    """The engine's prefix cache has not kept the document, so even these answers come from saved and loaded chunks."""
+
+
+class Saved(NamedTuple):
+    """The chunks of a writer's copy."""
+
+    chains: transfer.Chains
+    why_no_disk: str
+    """Empty if they have been written to a disk and read again."""
+
+
+class Baselines:
+    """The quizzes and the baselines of one round of trials."""
+
+    def __init__(self, agents: Agents, api_key: str) -> None:
+        self.agents = agents
+        self._api_key = api_key
+        self._node_locks: Once[threading.Lock] = Once()
+        self._examinees: Once[Examinee] = Once()
+        self._quizzes: Once[Quiz] = Once()
+        self._chosen: Once[tuple[Examinee, list[Asked]]] = Once()
+        self._baselines: Once[Baseline] = Once()
+        self._saved: Once[Saved] = Once()
+
+    def examinee(self, replica: Replica) -> Examinee:
+        """The one client of this engine."""
+        node_lock = self._node_locks.get(replica.node, threading.Lock)
+        return self._examinees.get(replica, lambda: Examinee(replica, self.agents, self._api_key, node_lock))
+
+    def quiz(self, writer: Examinee, reader: Examinee) -> Quiz:
+        """The quiz of all pairs of this model and context length."""
+        contexts = []
+        for engine in (writer, reader):
+            contexts.append(engine.api.context_tokens())
+            engine.api.check_awake()
+
+        space = writer.replica.space
+        lookahead_tokens = max(kind.lookahead_tokens for kind in (space, *writer.replica.spaces.kinds()))
+        shape = shape_of(space.chunk_tokens, lookahead_tokens, min(filter(None, contexts), default=None))
+        return self._quizzes.get(
+            (space.model, space.revision, shape), lambda: make_quiz(shape, reader.api.tokenize, random.SystemRandom())
+        )
+
+    def of(self, engine: Examinee, quiz: Quiz, on_start: Callable[[], None]) -> Baseline:
+        """An engine's baseline. `on_start` is called if this call measures it."""
+
+        def measure() -> Baseline:
+            on_start()
+            return self._measure(engine, quiz)
+
+        return self._baselines.get((engine, id(quiz)), measure)
+
+    def saved(self, writer: Examinee, quiz: Quiz, copy: Copy) -> Saved:
+        """Wait for a writer's saves, and pass them through its agent's disk if it has one."""
+        return self._saved.get(copy.salt, lambda: self._wait_for_saves(writer.replica, quiz, copy))
+
+    def _measure(self, engine: Examinee, quiz: Quiz) -> Baseline:
+        copy = engine.prefill(quiz.document)
+
+        def ask_without_facts(question: Question) -> Answer:
+            return engine.api.complete(quiz.without_facts + question.tokens, copy.salt).answers[0]
+
+        def choose() -> tuple[Examinee, list[Asked]]:
+            return engine, choose_questions(quiz, partial(engine.answer, quiz.document, copy.salt), ask_without_facts)
+
+        chooser, chosen = self._chosen.get(id(quiz), choose)
+        questions = [asked.question for asked in chosen]
+        answers = [asked.answer for asked in chosen]
+        if chooser is not engine:
+            answers = engine.answers(quiz.document, copy.salt, questions)
+        is_reloaded = engine.trace(quiz.document[:-2], copy.salt).loaded_tokens > len(quiz.document) / 2
+
+        engine.api.complete(quiz.twin, copy.salt)
+        twin_answers = engine.answers(quiz.twin, copy.salt, questions)
+        without_facts = [asked.without_facts for asked in chosen]
+        return Baseline(copy, questions, OwnAnswers(answers, twin_answers), without_facts, is_reloaded)
+
+    def _wait_for_saves(self, writer: Replica, quiz: Quiz, copy: Copy) -> Saved:
+        meta = self.agents.meta(writer.node)
+        with self.agents.client(writer.node) as agent:
+            chains = transfer.saved_chains(agent, writer, quiz.document, copy.salt)
+            if meta.get(queries.DISKS_META, "0") == "0":
+                return Saved(chains, "the writer's agent has none")
+            if not transfer.pass_through_disk(agent, chains):
+                return Saved(chains, "the writer's agent has not written the document")
+        return Saved(chains, "")

@@ -1,0 +1,1 @@
+"""Estimates a model's size and speed from its configuration."""
