@@ -17,7 +17,8 @@ from kvmesh.discovery.static.membership import PingCounters
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 
 if TYPE_CHECKING:
-    from kvmesh.discovery.gossip.network import GossipNetwork, NetworkCounters
+    from kvmesh.discovery.gossip.network.counters import NetworkCounters
+    from kvmesh.discovery.gossip.network.network import GossipNetwork
 
 _log = logging.getLogger("kvmesh.discovery")
 

@@ -14,7 +14,7 @@ from kvmesh.base import supervisor
 from kvmesh.config.settings import RouterSettings
 from kvmesh.node.web.metrics import exposition_text
 from kvmesh.router.process import open_router
-from kvmesh.transport import open_zmq
+from kvmesh.transport.zmq.transport import open_zmq
 from tests.mesh.conftest import agents
 from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.support.waiting import wait_until, wait_until_async

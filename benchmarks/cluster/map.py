@@ -19,19 +19,23 @@ from benchmarks.support.cores import READING, SERVING, on
 from benchmarks.support.figures import Call, Figure, Prepared, in_turns, main, timed
 from kvmesh.agent.journal_writer import JournalWriter
 from kvmesh.agent.store.chunk import Chunk
-from kvmesh.discovery import Discovery, Journal
+from kvmesh.discovery.driver import Discovery
 from kvmesh.discovery.events import Action, CallAnswered, CallFollowedNode
 from kvmesh.discovery.journal.follower import Follower
+from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
 from kvmesh.discovery.membership import HeadReceived
 from kvmesh.discovery.messages import Entries, EntriesRequest, Identity, JournalRequest, decode_answer
 from kvmesh.node.views.cluster_views import ClusterViews
-from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
+from kvmesh.protocol.queries import calls
 from kvmesh.protocol.queries.table import Access, QueryTable
-from kvmesh.transport import Transport, codec, open_zmq
+from kvmesh.protocol.queries.views import LocateQuery
+from kvmesh.transport import codec
+from kvmesh.transport.interface import Transport
+from kvmesh.transport.zmq.transport import open_zmq
 
 NODES = 64
 HOLDERS = 3
@@ -109,7 +113,7 @@ def lookup(rounds: int) -> list[Figure]:
 def over_the_socket(rounds: int) -> list[Figure]:
     """The throughput of prefix lookups that another process sends over a socket."""
     node, sample, _ = filled()
-    requests = [queries.CALL_PREFIX + queries.encode(queries.LocateQuery(pack_keys(chain))) for chain in sample]
+    requests = [calls.CALL_PREFIX + calls.encode(LocateQuery(pack_keys(chain))) for chain in sample]
     with _served(node) as address, on(READING), asyncio.Runner() as runner:
         client = runner.run(open_zmq("127.0.0.1", 0, None, _no_answer))
 

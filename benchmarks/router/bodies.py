@@ -28,7 +28,7 @@ from benchmarks.support.agents import space
 from benchmarks.support.figures import Figure, main
 from kvmesh.base.units import MIB
 from kvmesh.config.settings import RouterSettings
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.node.process import GC_THRESHOLDS
 from kvmesh.node.scoring.node_load import NodeLoad

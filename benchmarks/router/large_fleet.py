@@ -29,7 +29,7 @@ from benchmarks.support.agents import agents
 from benchmarks.support.figures import Figure, Section
 from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.config.settings import RouterSettings
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.node.scoring.node_load import NodeLoad

@@ -68,7 +68,7 @@ from kvmesh.base.errors import NamespaceError, SettingsError
 from kvmesh.base.supervisor import supervised_task
 from kvmesh.base.units import GIB
 from kvmesh.config.settings import AgentSettings, parse_disk, parse_url
-from kvmesh.discovery import Journal
+from kvmesh.discovery.journal.journal import Journal
 from kvmesh.keys.descriptions import TAIL_LAYOUT, namespace_from_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.quotas import parse_quotas

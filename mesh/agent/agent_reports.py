@@ -17,12 +17,21 @@ from kvmesh.agent.usage.hot_prefixes import PREFIXES_TOLD_MAX
 from kvmesh.agent.usage.inspection import chunk_rows, label_rows
 from kvmesh.agent.usage.recent_requests import select
 from kvmesh.agent.usage.reported_prompts import PrefixLoss
-from kvmesh.discovery import Journal
+from kvmesh.discovery.journal.journal import Journal
 from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.node.views.local_agent import LocalCache
-from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.queries.prompts import PromptBreakQuery, PromptKeysQuery, PromptListQuery
 from kvmesh.protocol.queries.table import Access, Later, QueryTable
+from kvmesh.protocol.queries.views import (
+    ChangesQuery,
+    EngineQuery,
+    InspectQuery,
+    LastGetsQuery,
+    PrefixKeysQuery,
+    RequestsQuery,
+    UsageQuery,
+)
 from kvmesh.protocol.responses.agent_stats import OWN_DISK, PathRow
 from kvmesh.protocol.responses.cache_map import LabelRow
 from kvmesh.protocol.responses.explain import InspectResponse, LastGetsResponse, RecentGet, RequestsResponse
@@ -52,20 +61,18 @@ class AgentReports:
 
     def add_queries(self, table: QueryTable) -> None:
         """Have `table` answer with these reports, and with the prompts that routers have tagged."""
-        table.add(queries.LastGetsQuery, Access.READER, functools.partial(self._gets, hides_ids=True))
-        table.add(queries.LastGetsQuery, Access.MEMBER, functools.partial(self._gets, hides_ids=False))
-        table.add(queries.UsageQuery, Access.MEMBER, lambda _: self.node_usage())
-        table.add(queries.PrefixKeysQuery, Access.MEMBER, lambda query: self.prefix_keys(query.key))
-        table.add(queries.InspectQuery, Access.MEMBER, self._inspect)
-        table.add(queries.ChangesQuery, Access.MEMBER, self._changes)
-        table.add(queries.EngineQuery, Access.MEMBER, self._engine)
+        table.add(LastGetsQuery, Access.READER, functools.partial(self._gets, hides_ids=True))
+        table.add(LastGetsQuery, Access.MEMBER, functools.partial(self._gets, hides_ids=False))
+        table.add(UsageQuery, Access.MEMBER, lambda _: self.node_usage())
+        table.add(PrefixKeysQuery, Access.MEMBER, lambda query: self.prefix_keys(query.key))
+        table.add(InspectQuery, Access.MEMBER, self._inspect)
+        table.add(ChangesQuery, Access.MEMBER, self._changes)
+        table.add(EngineQuery, Access.MEMBER, self._engine)
 
         prompts = self._parts.prompts
-        table.add(
-            queries.PromptListQuery, Access.MEMBER, lambda query: prompts.listed_since(query.seq, time.monotonic())
-        )
-        table.add(queries.PromptKeysQuery, Access.MEMBER, lambda query: prompts.keys(query, time.monotonic()))
-        table.add(queries.PromptBreakQuery, Access.MEMBER, self._note_break)
+        table.add(PromptListQuery, Access.MEMBER, lambda query: prompts.listed_since(query.seq, time.monotonic()))
+        table.add(PromptKeysQuery, Access.MEMBER, lambda query: prompts.keys(query, time.monotonic()))
+        table.add(PromptBreakQuery, Access.MEMBER, self._note_break)
 
     def load(self) -> NodeLoad:
         """The load of this node's engines, and its read bandwidth from each peer."""
@@ -79,11 +86,11 @@ class AgentReports:
         load.total_bytes_per_s = self._parts.fetcher.reads.rates.link_bytes_per_s(time.monotonic()) or 0.0
         return load
 
-    def _gets(self, query: queries.LastGetsQuery, *, hides_ids: bool) -> LastGetsResponse:
+    def _gets(self, query: LastGetsQuery, *, hides_ids: bool) -> LastGetsResponse:
         records = islice(self._parts.usage.recent(), min(query.count, GETS_LISTED_MAX))
         return {"node": self._parts.node, "gets": self._documents(records, hides_ids=hides_ids)}
 
-    def requests(self, query: queries.RequestsQuery) -> RequestsResponse:
+    def requests(self, query: RequestsQuery) -> RequestsResponse:
         """This node's part in a search of recent requests."""
         usage = self._parts.usage
         records = select(usage.recent(), query, self._parts.prompts.loss_of)
@@ -146,7 +153,7 @@ class AgentReports:
         chunks = chunk_rows(self._parts.held, self._parts.catalog, chain, self.load().prefill_tokens_per_s)
         return {"node": self._parts.node, "chunks": chunks}
 
-    def _inspect(self, query: queries.InspectQuery) -> InspectResponse | Later:
+    def _inspect(self, query: InspectQuery) -> InspectResponse | Later:
         async def of_label() -> InspectResponse:
             rate = self.load().prefill_tokens_per_s
             chunks, totals = await label_rows(self._parts.held, self._parts.catalog, query.label, rate)
@@ -170,14 +177,14 @@ class AgentReports:
         """The id of a namespace without its salt."""
         return self._parts.catalog.base_of(space_id)
 
-    def _engine(self, query: queries.EngineQuery) -> dict[str, Any]:
+    def _engine(self, query: EngineQuery) -> dict[str, Any]:
         return {"serves": self._parts.engines.served_at(query.url, query.is_loopback, time.monotonic())}
 
-    def _note_break(self, query: queries.PromptBreakQuery) -> dict[str, Any]:
+    def _note_break(self, query: PromptBreakQuery) -> dict[str, Any]:
         self._parts.prompts.note_break(query.tag, PrefixLoss(query.cause, query.lost_tokens))
         return {}
 
-    def _changes(self, query: queries.ChangesQuery) -> dict[str, Any]:
+    def _changes(self, query: ChangesQuery) -> dict[str, Any]:
         """The indexes of the `keys` that this agent holds, and its evictions since `seq` (None if they are unknown). A
         chunk that is only in a GPU does not count as held."""
         journal = self._journal

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from kvmesh.agent.fetch.directory import Directory
 from kvmesh.agent.tiers.held_chunks import HeldChunks
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.node.views.signals import ask_prefill_node
 from kvmesh.protocol.blobs import unpack_keys
-from kvmesh.protocol.queries import Awaited, AwaitQuery, Call, EndHandoverQuery, Signals, SignalsQuery
+from kvmesh.protocol.queries.calls import Call
+from kvmesh.protocol.queries.handovers import Awaited, AwaitQuery, EndHandoverQuery, Signals, SignalsQuery
 from kvmesh.protocol.queries.table import Access, QueryTable
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from operator import itemgetter
 
 from kvmesh.agent.store.chunk import Chunk
-from kvmesh.discovery import Journal
+from kvmesh.discovery.journal.journal import Journal
 from kvmesh.keys.namespace import Namespace
 
 

@@ -28,11 +28,12 @@ from typing import Final, NamedTuple
 from kvmesh.agent.fetch.rates import RATE_AGREES_FACTOR, RATE_SAMPLE_BYTES_MIN, RATE_STALE_S, PeerPath, Rates
 from kvmesh.agent.fetch.survey import PLAN_HOLDERS_MAX
 from kvmesh.agent.store.store import Store
-from kvmesh.discovery import Discovery, Member
+from kvmesh.discovery.driver import Discovery
+from kvmesh.discovery.membership import Member
 from kvmesh.node.zones import Zones
 from kvmesh.protocol.arena import Arena
-from kvmesh.protocol.queries import PROBE_BYTES_MAX, ProbeAnswer, ProbeQuery, ask_peer
-from kvmesh.protocol.queries.fetches import PROBE_SHARE_MAX
+from kvmesh.protocol.queries.calls import ask_peer
+from kvmesh.protocol.queries.fetches import PROBE_BYTES_MAX, PROBE_SHARE_MAX, ProbeAnswer, ProbeQuery
 from kvmesh.transport.interface import Outcome, Transport, Want
 from kvmesh.transport.limits import READ_GRACE_S
 from kvmesh.transport.zmq.lanes import lane_count

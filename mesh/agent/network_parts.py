@@ -36,17 +36,9 @@ from kvmesh.node.views.misses import MissReasons
 from kvmesh.node.zones import Zones
 from kvmesh.protocol.arena import Arena
 from kvmesh.protocol.blobs import unpack_keys
-from kvmesh.protocol.queries import (
-    AdoptAnswer,
-    AdoptQuery,
-    DrainQuery,
-    LabelsQuery,
-    PrefetchSetQuery,
-    ProbeQuery,
-    RelayQuery,
-    RereadQuery,
-    SpillQuery,
-)
+from kvmesh.protocol.queries.fetches import PrefetchSetQuery, ProbeQuery, RelayQuery, RereadQuery
+from kvmesh.protocol.queries.migration import AdoptAnswer, AdoptQuery, DrainQuery, SpillQuery
+from kvmesh.protocol.queries.purges import LabelsQuery
 from kvmesh.protocol.queries.table import Access, QueryTable
 from kvmesh.protocol.responses.agent_stats import OWN_DISK, PathRow, SharingStats
 

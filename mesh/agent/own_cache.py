@@ -9,7 +9,7 @@ from kvmesh.agent.fetch.directory import Directory
 from kvmesh.agent.fetch.fetcher import Fetcher
 from kvmesh.agent.tiers.held_chunks import HeldChunks
 from kvmesh.cost.estimates import Estimate, FetchRequest
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.node.views.load_prediction import ChainEstimate
 from kvmesh.node.views.misses import MissReasons
 from kvmesh.protocol.arena import page_aligned

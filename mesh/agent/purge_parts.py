@@ -22,7 +22,7 @@ from kvmesh.node.purges.fact_log import FactLog
 from kvmesh.node.purges.log_file import HEADS, is_lasting
 from kvmesh.node.purges.old_roster import custodies_of
 from kvmesh.protocol.blobs import unpack_keys
-from kvmesh.protocol.queries import LabelCopiesQuery
+from kvmesh.protocol.queries.purges import LabelCopiesQuery
 from kvmesh.protocol.queries.table import Access, QueryTable
 
 PEEK_S: Final = 1.0

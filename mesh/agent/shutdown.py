@@ -18,7 +18,7 @@ from kvmesh.agent.store.store import Store
 from kvmesh.base.limits import DISK_OPEN_WAIT_SHARE
 from kvmesh.base.wording import counted, size_text
 from kvmesh.config.settings import AgentSettings
-from kvmesh.discovery import Journal
+from kvmesh.discovery.journal.journal import Journal
 
 log = logging.getLogger(__name__)
 

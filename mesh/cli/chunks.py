@@ -216,7 +216,7 @@ def _label_copies(mesh: Mesh, chain: list[bytes], label: str) -> str:
     """Give the label to all copies of the chunks. Returns a message if an absent disk may have some without it."""
     from kvmesh.client.arguments import check_label
     from kvmesh.protocol.blobs import pack_keys
-    from kvmesh.protocol.queries import LabelCopiesQuery
+    from kvmesh.protocol.queries.purges import LabelCopiesQuery
 
     check_label(label)
     absent = mesh._ask(LabelCopiesQuery(pack_keys(chain), label))["absent"]  # noqa: SLF001 - no public API

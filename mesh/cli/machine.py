@@ -218,6 +218,6 @@ def demo(
     as_json: AsJson = False,
 ) -> int:
     """Run a demo of KV cache sharing on this host. It starts a controller, three agents and two engines."""
-    from kvmesh.tools.demo import run
+    from kvmesh.tools.demo.main import run
 
     return run(json=as_json, model=model, stay=stay)

@@ -18,10 +18,15 @@ from kvmesh.config.user_key import user_key_for
 from kvmesh.discovery.gossip.keys import ROUNDS_MAX
 from kvmesh.discovery.gossip.wire.keyring import Keyring, read_private
 from kvmesh.discovery.limits import KEYS_ROUND_S
-from kvmesh.protocol import queries
-from kvmesh.transport import Transport, open_zmq
+from kvmesh.protocol.queries import calls
+from kvmesh.protocol.queries.base import Query
+from kvmesh.protocol.queries.migration import DrainNodeQuery
+from kvmesh.protocol.queries.purges import PURGE_STEP_S, PurgeQuery
+from kvmesh.protocol.queries.views import KeysQuery
 from kvmesh.transport.access import READER_PREFIX, Access, ClusterKeys, ReadOnlyKey
+from kvmesh.transport.interface import Transport
 from kvmesh.transport.limits import CALL_TIMEOUT_S
+from kvmesh.transport.zmq.transport import open_zmq
 
 PEER_HAS_NO_KEY: Final = "the peer has none"
 """In the transport's error."""
@@ -49,16 +54,16 @@ class ControllerClient(ClusterClient):
         self._runner.run(self._transport.close())
         self._runner.close()
 
-    def _ask(self, query: queries.Query) -> dict[str, Any]:
+    def _ask(self, query: Query) -> dict[str, Any]:
         timeout_s = CALL_TIMEOUT_S
-        if isinstance(query, queries.PurgeQuery):
-            timeout_s += queries.PURGE_STEP_S
-        if isinstance(query, queries.DrainNodeQuery):  # the node may forward it
+        if isinstance(query, PurgeQuery):
+            timeout_s += PURGE_STEP_S
+        if isinstance(query, DrainNodeQuery):  # the node may forward it
             timeout_s += CALL_TIMEOUT_S
-        if isinstance(query, queries.KeysQuery):
+        if isinstance(query, KeysQuery):
             timeout_s += ROUNDS_MAX * KEYS_ROUND_S
 
-        request = queries.CALL_PREFIX + queries.encode_checked(query)
+        request = calls.CALL_PREFIX + calls.encode_checked(query)
         try:
             response = self._runner.run(self._transport.call(self._address, request, timeout_s=timeout_s))
         except UnreachableError as error:
@@ -75,7 +80,7 @@ class ControllerClient(ClusterClient):
         document: dict[str, Any] = msgspec.json.decode(response)
         return document
 
-    def _ask_without_key(self, query: queries.Query) -> dict[str, Any]:
+    def _ask_without_key(self, query: Query) -> dict[str, Any]:
         """Drop the user's own key, for a node with ``--insecure``."""
         self._runner.run(self._transport.close())
         self._access = None

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvmesh.base.errors import AgentUnavailableError, KVMeshError, LeaseError
 from kvmesh.base.limits import ARENA_BYTES_DEFAULT
 from kvmesh.client.connection import forget_in_child
-from kvmesh.protocol.queries import LoadQuery
+from kvmesh.protocol.queries.views import LoadQuery
 
 if TYPE_CHECKING:
     from kvmesh.client.hit import Hit

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from kvmesh.config.settings import ControllerSettings
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol.responses.stats import RoleStats
-from kvmesh.transport import open_zmq
+from kvmesh.transport.zmq.transport import open_zmq
 
 
 def run(settings: ControllerSettings, on_ready: Ready) -> None:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.protocol.queries.member_meta import CROSS_ZONES_META, ZONE_META, cache_bytes_of
 
 FRESH_S: Final = 1.0

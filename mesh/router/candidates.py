@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.node.scoring.account import EngineAccount
 from kvmesh.node.scoring.history import EngineId
 from kvmesh.node.scoring.home import Home, home_of

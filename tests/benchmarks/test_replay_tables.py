@@ -11,7 +11,7 @@ from benchmarks.replay_tables.page import BEGIN, END
 from benchmarks.replay_tables.replays import CHUNK_TOKENS, Replays, with_batch_tenant
 from benchmarks.replay_tables.tables import PUBLISHED, TABLES
 from benchmarks.storage.eviction import SegmentedLruOrder
-from kvmesh.replay.model import TracedRequest
+from kvmesh.tools.replay.model import TracedRequest
 
 
 def write_trace(path, prompts, chunk_tokens=CHUNK_TOKENS["chat"]):

@@ -5,7 +5,7 @@ import pytest
 
 from kvmesh.base.errors import ProtocolError
 from kvmesh.discovery.messages import EntriesRequest, Identity, MeshPing, decode_request
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries.views import ModelSpacesQuery
 from kvmesh.transport import codec, frames
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 from kvmesh.transport.nixl.offer import OFFER_VERSION, NixlOffer, _metadata_prefix, parse_offer
@@ -23,7 +23,7 @@ def decode_discovery(body):
 @pytest.mark.parametrize(
     ("message", "decode"),
     [
-        (queries.ModelSpacesQuery("m", "r"), decode_any),
+        (ModelSpacesQuery("m", "r"), decode_any),
         (frames.Call(MESH_PROTOCOL_VERSION, 1), lambda header: frames.decode_at_holder([header, b""])[0]),
         (MeshPing(Identity("a", "agent", 1, "a:1"), b""), decode_discovery),
         (EntriesRequest("a", 1, 0, 8), decode_discovery),

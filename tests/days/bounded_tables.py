@@ -17,7 +17,7 @@ VLLM = "kvmesh.engines.vllm"
 
 BOUNDS = (
     # Agents, routers and controllers.
-    Bound("Journal._ring", "kvmesh.discovery.Journal.__init__.__kwdefaults__", {"ring_entries": 512},
+    Bound("Journal._ring", "kvmesh.discovery.journal.journal.Journal.__init__.__kwdefaults__", {"ring_entries": 512},
           "a follower may have missed any of the latest entries", "a follower that is further behind takes a snapshot"),
     Bound("DepartureLog._nodes", "kvmesh.discovery.journal.departures._NODE_BITS", 2,
           "the reason of a miss names a node that is gone", "earlier losses are forgotten"),

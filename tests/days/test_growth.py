@@ -19,7 +19,8 @@ import psutil
 import pytest
 
 from kvmesh.base.units import MIB
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries import calls
+from kvmesh.protocol.queries.views import LoadQuery, MapQuery, NodesQuery, StatsQuery, TopQuery
 from tests.days.bounded_tables import BOUNDS, VARYING
 from tests.days.census import cyclic_garbage, table_sizes
 from tests.days.engines import Sglang, Vllm
@@ -105,9 +106,9 @@ def measure(fleet, day):
     sizes = Counter({"KiB written in a day": (psutil.Process().io_counters().write_chars - written_bytes) // 1024})
     for name, node in fleet.nodes.items():
         sizes["metric series"] += len(fleet.metrics(name))
-        asked = [queries.StatsQuery(), queries.NodesQuery(), queries.TopQuery(), queries.MapQuery()]
-        for query in asked + [queries.LoadQuery()] * (name in HOSTS):
-            response = fleet.run(node.handle(queries.CALL_PREFIX + queries.encode(query)))
+        asked = [StatsQuery(), NodesQuery(), TopQuery(), MapQuery()]
+        for query in asked + [LoadQuery()] * (name in HOSTS):
+            response = fleet.run(node.handle(calls.CALL_PREFIX + calls.encode(query)))
             sizes[f"response to {type(query).__name__}"] += response.count(b",")
 
         for file in fleet.directory.glob(f"{name}.*/**/*"):

@@ -9,14 +9,15 @@ from kvmesh.base.active_rows import REPLACEABLE_S
 from kvmesh.base.limits import METRICS_MODELS_MAX
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import salted
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries import calls
+from kvmesh.protocol.queries.views import LoadQuery, StatsQuery
 from tests.days.chunks import DAY_S, SPACE, add_hosts, new_keys, purge, put
 
 pytestmark = [pytest.mark.long, pytest.mark.lockstep, pytest.mark.timeout(300)]
 
 
 def response(fleet, name, query):
-    return fleet.run(fleet.nodes[name].handle(queries.CALL_PREFIX + queries.encode(query)))
+    return fleet.run(fleet.nodes[name].handle(calls.CALL_PREFIX + calls.encode(query)))
 
 
 def test_paths_go_with_their_members(fleet):
@@ -28,20 +29,20 @@ def test_paths_go_with_their_members(fleet):
         put(fleet, name, new_keys(2), large)
     for _ in range(10):
         fleet.pass_time(20)
-    assert all(name in response(fleet, "a", queries.LoadQuery()) for name in (b"stays", b"leaves", b"fails"))
+    assert all(name in response(fleet, "a", LoadQuery()) for name in (b"stays", b"leaves", b"fails"))
 
     fleet.remove("leaves")
     fleet.run(fleet.lan.stop("fails"))
     fleet.remove("fails")
     for _ in range(10):
         fleet.pass_time(10)
-    load = response(fleet, "a", queries.LoadQuery())
+    load = response(fleet, "a", LoadQuery())
     assert (b"stays" in load, b"leaves" in load, b"fails" in load) == (True, False, False)
 
     rates = fleet.entered["a"].fetcher.reads.rates
     fleet.do(lambda: [rates.confirm(PeerPath(f"spot-{number}", "ram"), 1e9, 0) for number in range(2880)])
     fleet.pass_time(10)
-    assert b"spot" not in response(fleet, "a", queries.LoadQuery()) + response(fleet, "a", queries.StatsQuery())
+    assert b"spot" not in response(fleet, "a", LoadQuery()) + response(fleet, "a", StatsQuery())
 
 
 def serve(fleet, name, requests):

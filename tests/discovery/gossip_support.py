@@ -10,11 +10,15 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 
-from kvmesh.discovery import CALL_PREFIX, Discovery, Gossip, Identity, Journal, Member
-from kvmesh.discovery.gossip.network import GossipNetwork, open_network
+from kvmesh.discovery.driver import CALL_PREFIX, Discovery, Gossip
+from kvmesh.discovery.gossip.network.network import GossipNetwork
+from kvmesh.discovery.gossip.network.opening import open_network
 from kvmesh.discovery.gossip.swim.profile import KVMESH_LAN, Profile
 from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Endpoint, format_endpoint
+from kvmesh.discovery.journal.journal import Journal
+from kvmesh.discovery.membership import Member
+from kvmesh.discovery.messages import Identity
 from kvmesh.transport.memory import MemoryNetwork, MemoryTransport
 from tests.discovery.support import SIZE, SPACE, key
 from tests.support.lan import Lan

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvmesh.discovery.events import GossipAction, GossipEvent
-from kvmesh.discovery.gossip.network import GossipNetwork, open_network
+from kvmesh.discovery.gossip.network.network import GossipNetwork
+from kvmesh.discovery.gossip.network.opening import open_network
 from kvmesh.discovery.gossip.swim.events import AnswerPushPull, PushPullReceived
 from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import VERSIONS, Endpoint, NodeState, PushedNode, PushPull

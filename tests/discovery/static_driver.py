@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from random import Random
 
-from kvmesh.discovery import Identity, MemberState
 from kvmesh.discovery.events import (
     Action,
     CallAnswered,
@@ -19,8 +18,8 @@ from kvmesh.discovery.events import (
 )
 from kvmesh.discovery.head import Head, node_id
 from kvmesh.discovery.limits import PING_TIMEOUT_S
-from kvmesh.discovery.membership import HeadReceived
-from kvmesh.discovery.messages import MeshPing, MeshPong
+from kvmesh.discovery.membership import HeadReceived, MemberState
+from kvmesh.discovery.messages import Identity, MeshPing, MeshPong
 from kvmesh.discovery.static.membership import StaticMembership
 
 ME = Identity("me", "agent", 50, "me:1")

@@ -7,9 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvmesh.discovery import ClusterMap, Journal
 from kvmesh.discovery.core import Core
 from kvmesh.discovery.events import Event, JournalChanged, Reply, RequestReceived, TimerFired
+from kvmesh.discovery.journal.journal import Journal
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.journal.server import ANSWER_INTERVAL_S, QUICK_ANSWERS
 from kvmesh.discovery.messages import EntriesRequest
 from kvmesh.transport.limits import KEY_BYTES

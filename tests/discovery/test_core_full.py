@@ -6,11 +6,12 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
-from kvmesh.discovery import ClusterMap, Journal, Member, MemberState
 from kvmesh.discovery.core import Core
 from kvmesh.discovery.events import CallAnswered, Notify, SendCall
+from kvmesh.discovery.journal.journal import Journal
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.journal.publisher import Publisher
-from kvmesh.discovery.membership import HeadReceived, MemberFailed
+from kvmesh.discovery.membership import HeadReceived, Member, MemberFailed, MemberState
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 from tests.discovery.support import SIZE, SPACE, key
 

@@ -11,9 +11,11 @@ from random import Random
 import pytest
 
 from kvmesh.base.errors import ProtocolError, UnreachableError
-from kvmesh.discovery import CALL_PREFIX, Discovery, Identity, Journal, Member, MemberState
+from kvmesh.discovery.driver import CALL_PREFIX, Discovery
+from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.server import LONG_POLLS_MAX
-from kvmesh.discovery.messages import Entries, EntriesRequest, decode_answer
+from kvmesh.discovery.membership import Member, MemberState
+from kvmesh.discovery.messages import Entries, EntriesRequest, Identity, decode_answer
 from kvmesh.transport.codec import encode
 from kvmesh.transport.memory import MemoryNetwork, MemoryTransport
 from tests.discovery.support import SIZE, SPACE, key

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.discovery import MemberState
 from kvmesh.discovery.gossip import membership as gossip_module
-from kvmesh.discovery.gossip.network import known_members, read_members_file
+from kvmesh.discovery.gossip.network.members_file import known_members, read_members_file
 from kvmesh.discovery.gossip.swim import machine
 from kvmesh.discovery.gossip.swim import push_pull as exchanging
 from kvmesh.discovery.gossip.swim.machine import TIMER_LATE_S
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
+from kvmesh.discovery.membership import MemberState
 from tests.discovery.gossip_support import FAST, WAIT_S, GossipCluster, play
 from tests.discovery.support import key
 from tests.support.waiting import wait_until_async

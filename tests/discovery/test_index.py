@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from hypothesis import given
 
-from kvmesh.discovery import Run
 from kvmesh.discovery.journal.holdings import Holdings
-from kvmesh.discovery.journal.index import ChunkIndex
+from kvmesh.discovery.journal.index import ChunkIndex, Run
 from kvmesh.discovery.packing import TIERS
 from tests.discovery.index_steps import STEPS
 from tests.discovery.support import SIZE, SPACE, key

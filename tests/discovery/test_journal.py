@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvmesh.discovery import Journal
 from kvmesh.discovery.head import node_id
 from kvmesh.discovery.journal.holdings import Holdings
+from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.tally import Record, Totals
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, DESCRIPTIONS_MAX
 from kvmesh.discovery.packing import ADMIT, DESCRIBE, EVICT, TIER_BITS, TIERS

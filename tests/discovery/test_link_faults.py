@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
-from kvmesh.discovery import MemberState
 from kvmesh.discovery.link_faults import LinkFaults
+from kvmesh.discovery.membership import MemberState
 
 PEERS = [SimpleNamespace(name="b", address="b:7950", state=MemberState.ALIVE)]
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from random import Random
 
-from kvmesh.discovery import ClusterMap, Journal
+from kvmesh.discovery.journal.journal import Journal
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.journal.tally import Record
 from kvmesh.discovery.packing import TIER_BITS
 from tests.discovery.support import OTHER_SPACE, SIZE, SPACE, key

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.discovery.gossip.network import read_members_file
 from kvmesh.discovery.gossip.network.members_file import (
     MEMBERS_FILE_BYTES_MAX,
     known_members,
+    read_members_file,
     retire_members_file,
     write_members_file,
 )

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvmesh.base.errors import ProtocolError
-from kvmesh.discovery import Identity
 from kvmesh.discovery.head import HEAD_BYTES, Head, node_id
 from kvmesh.discovery.limits import PEERS_TOLD_MAX
 from kvmesh.discovery.messages import (
@@ -21,6 +20,7 @@ from kvmesh.discovery.messages import (
     EntriesRequest,
     Fingerprints,
     FingerprintsRequest,
+    Identity,
     Leave,
     LeaveAck,
     MeshPing,

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvmesh.discovery.events import GossipEvent
-from kvmesh.discovery.gossip.network import read_members_file
+from kvmesh.discovery.gossip.network.members_file import read_members_file
 from kvmesh.discovery.gossip.swim.events import (
     AnswerPushPull,
     PacketReceived,

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from kvmesh.base.errors import SettingsError
-from kvmesh.discovery.gossip.network import GossipNetwork, open_network, opening
-from kvmesh.discovery.gossip.network.opening import PORT_TRIES_MAX
+from kvmesh.discovery.gossip.network import opening
+from kvmesh.discovery.gossip.network.network import GossipNetwork
+from kvmesh.discovery.gossip.network.opening import PORT_TRIES_MAX, open_network
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 
 

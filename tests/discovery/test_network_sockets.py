@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
-from kvmesh.discovery.gossip.network import GossipNetwork, open_network
 from kvmesh.discovery.gossip.network import sockets as sockets_module
 from kvmesh.discovery.gossip.network.addresses import endpoint_of, sockaddr_of
+from kvmesh.discovery.gossip.network.network import GossipNetwork
+from kvmesh.discovery.gossip.network.opening import open_network
 from kvmesh.discovery.gossip.network.sockets import PACKETS_PER_TURN, SocketCarrier
 from kvmesh.discovery.gossip.swim.events import (
     PacketReceived,

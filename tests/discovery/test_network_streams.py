@@ -11,8 +11,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from kvmesh.base.units import MIB
-from kvmesh.discovery.gossip.network import open_network, streams
+from kvmesh.discovery.gossip.network import streams
 from kvmesh.discovery.gossip.network.addresses import parse_ip
+from kvmesh.discovery.gossip.network.opening import open_network
 from kvmesh.discovery.gossip.swim.events import (
     PushPullAnswered,
     PushPullReceived,

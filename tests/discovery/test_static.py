@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvmesh.discovery import Identity, MemberState
 from kvmesh.discovery.events import (
     CallAnswered,
     CallFailed,
@@ -15,8 +14,16 @@ from kvmesh.discovery.events import (
 )
 from kvmesh.discovery.head import Head, node_id
 from kvmesh.discovery.limits import FAILED_FORGOTTEN_S, PEERS_TOLD_MAX, PING_INTERVAL_S, PING_TIMEOUT_S
-from kvmesh.discovery.membership import Conflict, HeadReceived, MemberChanged, MemberFailed, MemberJoined, MemberLeft
-from kvmesh.discovery.messages import Leave, LeaveAck, MeshPing, MeshPong, Stale
+from kvmesh.discovery.membership import (
+    Conflict,
+    HeadReceived,
+    MemberChanged,
+    MemberFailed,
+    MemberJoined,
+    MemberLeft,
+    MemberState,
+)
+from kvmesh.discovery.messages import Identity, Leave, LeaveAck, MeshPing, MeshPong, Stale
 from kvmesh.discovery.static.membership import NAME_CONFLICT_S, PAUSE_S, SUSPICION_S
 from kvmesh.discovery.static.pings import FAILED_PING_INTERVAL_S, HEARSAY_PINGS_MAX, PINGS_AT_ONCE_MAX
 from kvmesh.transport.limits import PEERS_MAX

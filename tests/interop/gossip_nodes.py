@@ -10,10 +10,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from kvmesh.base.errors import UnreachableError
-from kvmesh.discovery import CALL_PREFIX, Discovery, Identity, Journal
-from kvmesh.discovery.driver import Gossip
-from kvmesh.discovery.gossip.network import GossipNetwork, open_network
+from kvmesh.discovery.driver import CALL_PREFIX, Discovery, Gossip
+from kvmesh.discovery.gossip.network.network import GossipNetwork
+from kvmesh.discovery.gossip.network.opening import open_network
 from kvmesh.discovery.gossip.wire.keyring import Keyring
+from kvmesh.discovery.journal.journal import Journal
+from kvmesh.discovery.messages import Identity
 from tests.discovery.support import SIZE, SPACE, key
 from tests.support.waiting import wait_until_async
 

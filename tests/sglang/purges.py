@@ -2,7 +2,7 @@
 
 import uuid
 
-from kvmesh.protocol.queries import LoadQuery
+from kvmesh.protocol.queries.views import LoadQuery
 from tests.sglang.servers import PAGE, text
 from tests.support.waiting import wait_until
 

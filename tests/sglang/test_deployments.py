@@ -10,7 +10,7 @@ import pytest
 from transformers import LlamaForCausalLM, Qwen3ForCausalLM
 
 from kvmesh.keys.prompts import prompt_chain
-from kvmesh.protocol.queries import LoadQuery
+from kvmesh.protocol.queries.views import LoadQuery
 from tests.sglang.purges import check_engine_follows_purge
 from tests.sglang.servers import SGLang, save_model, text, words
 from tests.support.ports import free_port

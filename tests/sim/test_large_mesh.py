@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.core import Core
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.journal.pacing import POLLS_PER_S, SMALL_SNAPSHOT_COPIES, SNAPSHOTS_READ_MAX
 from kvmesh.discovery.limits import SLOW_POLL_S
 from kvmesh.discovery.messages import EntriesRequest, SnapshotRequest, decode_request

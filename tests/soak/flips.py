@@ -24,8 +24,8 @@ from dataclasses import asdict
 from pathlib import Path
 
 import kvmesh
-from kvmesh.transport import open_zmq
 from kvmesh.transport.interface import Outcome
+from kvmesh.transport.zmq.transport import open_zmq
 from tests.support import content
 from tests.support.content import KIB, MIB, chain_of, space_of
 from tests.support.proxied_agents import Node, ProxiedAgents

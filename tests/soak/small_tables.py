@@ -27,7 +27,7 @@ HEAP_ROWS = ("all of Python's blocks", "KiB of malloc in use", "KiB of malloc th
 CACHED_CALLS_MAX = 128
 NODE_BOUNDS = {
     "kvmesh.prompts.breaks.detector.MEMORY_BYTES_MAX": 1 << 18,
-    "kvmesh.discovery.Journal.__init__.__kwdefaults__": {"ring_entries": 4096},
+    "kvmesh.discovery.journal.journal.Journal.__init__.__kwdefaults__": {"ring_entries": 4096},
     "kvmesh.discovery.journal.departures.TOTALS_MAX": 64,
     "kvmesh.discovery.journal.index._EQUAL_MAX": 512,
     "kvmesh.agent.disk.asked.WANTED_MAX": 256,

@@ -18,8 +18,7 @@ from kvmesh.config.settings import AgentSettings, ControllerSettings
 from kvmesh.discovery.limits import MAP_ENTRIES_MAX
 from kvmesh.node.controller import open_controller
 from kvmesh.node.process import MeshProcess, OpenTransport
-from kvmesh.transport import ChunkSource, Transport
-from kvmesh.transport.interface import CallHandler
+from kvmesh.transport.interface import CallHandler, ChunkSource, Transport
 from kvmesh.transport.memory import MemoryNetwork
 from tests.support.virtual_time import VirtualClock
 from tests.support.waiting import wait_until_async

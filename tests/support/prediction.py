@@ -9,7 +9,7 @@ import msgspec
 from kvmesh.cli.explain import predict
 from kvmesh.cli.flags.prompts import TokenizedPrompt
 from kvmesh.client.mesh import Mesh
-from kvmesh.protocol.queries import LoadQuery
+from kvmesh.protocol.queries.views import LoadQuery
 from kvmesh.protocol.responses.explain import ExplainResponse
 from tests.support.long_engine import LongEngine
 from tests.support.waiting import wait_until

@@ -22,23 +22,24 @@ from kvmesh.agent.usage.counters import GetRecord, Usage
 from kvmesh.agent.usage.hot_prefixes import PREFIXES_TOLD_MAX
 from kvmesh.config.settings import ControllerSettings
 from kvmesh.cost.estimates import FetchRequest
-from kvmesh.discovery import Identity, Journal
+from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.publisher import Publisher
 from kvmesh.discovery.limits import LONG_POLL_S
-from kvmesh.discovery.messages import Leave, LeaveAck, MeshPing, MeshPong, decode_request
+from kvmesh.discovery.messages import Identity, Leave, LeaveAck, MeshPing, MeshPong, decode_request
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
 from kvmesh.node.controller import open_controller
 from kvmesh.node.process import MeshProcess
 from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.node.views.misses import Miss
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries import calls
+from kvmesh.protocol.queries.views import LoadQuery, PrefixKeysQuery, StatsQuery
 from kvmesh.protocol.reasons import Reason
 from kvmesh.protocol.responses.usage import NodeUsage
-from kvmesh.transport import ChunkSource, Transport, open_zmq
 from kvmesh.transport.codec import encode
-from kvmesh.transport.interface import CallHandler
+from kvmesh.transport.interface import CallHandler, ChunkSource, Transport
 from kvmesh.transport.memory import MemoryNetwork
+from kvmesh.transport.zmq.transport import open_zmq
 from tests.support.queries import decode_any
 from tests.support.waiting import wait_until_async
 
@@ -67,15 +68,15 @@ class StubAgent:
 
     async def answer(self, request: bytes) -> bytes:
         """Handle an encoded RPC request from a peer, and return the encoded response."""
-        if request.startswith(queries.CALL_PREFIX):
+        if request.startswith(calls.CALL_PREFIX):
             if self.is_broken:
                 return b"no answer"
             query = decode_any(request[1:])
-            if isinstance(query, queries.LoadQuery):
+            if isinstance(query, LoadQuery):
                 return LOAD
-            if isinstance(query, queries.StatsQuery):
+            if isinstance(query, StatsQuery):
                 return b"{}"
-            if isinstance(query, queries.PrefixKeysQuery):
+            if isinstance(query, PrefixKeysQuery):
                 return msgspec.json.encode(self.usage.prefixes.keys_of(query.key))
             self.usage_report = self.usage_report or msgspec.json.encode(self._usage())
             return self.usage_report
@@ -113,7 +114,7 @@ class StubAgents:
             self._add_prompt()
 
     async def open(self, open_transport: Any) -> list[str]:
-        """Start listening, and return the agents' addresses. `open_transport` is like `kvmesh.transport.open_zmq`."""
+        """Start listening, and return the agents' addresses. `open_transport` is like `open_zmq`."""
         for node in self.nodes.values():
             node.address = (await open_transport("127.0.0.1", 0, None, node.answer)).address
         return [node.address for node in self.nodes.values()]

@@ -16,7 +16,7 @@ from benchmarks.serving.model import tiny_model
 from kvmesh.client.controller_client import ControllerClient
 from kvmesh.node.scoring.loads import LOAD_FRESH_S
 from kvmesh.node.scoring.parameters import DEFAULT
-from kvmesh.protocol.queries import LoadQuery
+from kvmesh.protocol.queries.views import LoadQuery
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.vllm.fleet import router_of, start

@@ -16,7 +16,7 @@ import zmq
 from zmq.devices import ThreadProxy
 
 from kvmesh.keys import descriptions
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries.views import LoadQuery
 from tests.support.model import real_model
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -126,7 +126,7 @@ def vllm_router(
 
 def chain_of(engines: Engines, node: str, prompt: list[int]) -> list[bytes]:
     """The keys of a prompt in the namespace that the engine of `node` reports."""
-    served: dict[str, str] = engines.proxied.nodes[node].mesh._ask(queries.LoadQuery())["serves"]
+    served: dict[str, str] = engines.proxied.nodes[node].mesh._ask(LoadQuery())["serves"]
     return descriptions.namespace_from_json(next(iter(served.values())).encode()).chain(prompt)
 
 

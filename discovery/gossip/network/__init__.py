@@ -11,10 +11,3 @@ events. It makes no protocol decisions.
     counters      counts traffic, and logs errors
     members_file  the file of last known members
 """
-
-from kvmesh.discovery.gossip.network.counters import NetworkCounters
-from kvmesh.discovery.gossip.network.members_file import known_members, read_members_file
-from kvmesh.discovery.gossip.network.network import GossipNetwork
-from kvmesh.discovery.gossip.network.opening import open_network
-
-__all__ = ["GossipNetwork", "NetworkCounters", "known_members", "open_network", "read_members_file"]

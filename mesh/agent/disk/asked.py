@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvmesh.base.bounded import BoundedDict
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 
 PLACES: Final = 1 << 24
 """The number of one-byte slots in the fingerprint table. After 1 M inserts, most of those keys are still present."""

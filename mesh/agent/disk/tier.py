@@ -33,7 +33,7 @@ from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.store.store import Store
 from kvmesh.base import syscalls
 from kvmesh.base.turns import in_turns
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.keys.namespace import part_key
 from kvmesh.protocol.arena import Arena
 from kvmesh.protocol.responses.agent_stats import OWN_DISK, DiskTierStats

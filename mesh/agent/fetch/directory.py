@@ -24,13 +24,14 @@ import msgspec
 
 from kvmesh.agent.disk.tier import DiskTier
 from kvmesh.base.bounded import BoundedDict
-from kvmesh.discovery import Discovery, Run
+from kvmesh.discovery.driver import Discovery
+from kvmesh.discovery.journal.index import Run
 from kvmesh.node.zones import Zones
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.handover import PREFILL_WAIT_S_MAX
-from kvmesh.protocol.queries import Awaited, AwaitQuery, Call, LocateQuery, ask_peer
-from kvmesh.protocol.queries.calls import ASK_TIMEOUT_S
-from kvmesh.protocol.queries.handovers import ANSWER_S
+from kvmesh.protocol.queries.calls import ASK_TIMEOUT_S, Call, ask_peer
+from kvmesh.protocol.queries.handovers import ANSWER_S, Awaited, AwaitQuery
+from kvmesh.protocol.queries.views import LocateQuery
 from kvmesh.protocol.responses.agent_stats import OWN_DISK
 
 PROBE_TIMEOUT_S: Final = 1.0

@@ -37,7 +37,7 @@ from kvmesh.cost.price import (
     fetch_s,
     prefix_costs_s,
 )
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.keys.namespace import Namespace, part_key, with_parents
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.protocol.arena import Arena, page_aligned

@@ -19,10 +19,11 @@ from typing import Final, NamedTuple
 from kvmesh.agent.fetch.events import Holder
 from kvmesh.base.units import MIB
 from kvmesh.cost.estimates import FetchRequest
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.node.zones import Zones
 from kvmesh.protocol.blobs import pack_keys
-from kvmesh.protocol.queries import Call, Referral, RelayQuery, ask_peer
+from kvmesh.protocol.queries.calls import Call, ask_peer
+from kvmesh.protocol.queries.fetches import Referral, RelayQuery
 
 RELAY_BYTES_MIN: Final = 8 * MIB
 """A smaller fetch would finish before a redirect to a relay could help."""

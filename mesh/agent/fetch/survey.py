@@ -19,7 +19,7 @@ import msgspec
 from kvmesh.agent.fetch.events import Holder
 from kvmesh.agent.fetch.rates import PeerPath, Rates
 from kvmesh.cost.price import Stretch
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 
 PLAN_HOLDERS_MAX: Final = 8
 """The maximum number of holders that one fetch reads from. More would only make each holder's batches smaller."""

@@ -14,7 +14,7 @@ from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.store.quotas import Tenant
 from kvmesh.agent.store.store import Store
 from kvmesh.protocol.arena import page_aligned
-from kvmesh.protocol.queries import SECONDS_MAX, AdoptQuery
+from kvmesh.protocol.queries.migration import SECONDS_MAX, AdoptQuery
 
 
 class Fit(NamedTuple):

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvmesh.agent.store.chunk import Chunk
 from kvmesh.base.bounded import BoundedDict
-from kvmesh.protocol.queries import AdoptQuery, EvictedChunk
+from kvmesh.protocol.queries.migration import AdoptQuery, EvictedChunk
 
 REPORTED_MAX: Final = 16_384
 """The most chunks in one response: as many 4 KiB pages as a full offer has."""

@@ -15,8 +15,8 @@ from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.tiers.held_chunks import HeldChunks
 from kvmesh.base.units import MIB
 from kvmesh.cost.estimates import FetchRequest
-from kvmesh.discovery import Run
-from kvmesh.protocol.queries import ADOPTED_CHUNKS_MAX, AdoptQuery
+from kvmesh.discovery.journal.index import Run
+from kvmesh.protocol.queries.migration import ADOPTED_CHUNKS_MAX, AdoptQuery
 
 BATCH_BYTES: Final = 64 * MIB
 """The size limit of one offer, unless a single chunk is larger."""

@@ -19,10 +19,11 @@ from typing import Any, Final
 
 from kvmesh.agent.store.retention import RetentionTable
 from kvmesh.base.tasks import spawn
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.keys.label_sets import PENDING, UNKNOWN, LabelSet, pack_labels, unpack_labels
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
-from kvmesh.protocol.queries import Call, LabelsAnswer, LabelsQuery, ask_peer
+from kvmesh.protocol.queries.calls import Call, ask_peer
+from kvmesh.protocol.queries.purges import LabelsAnswer, LabelsQuery
 
 ANSWER_S: Final = 1.0
 PAUSES_S: Final = (0.0, 0.05, 0.5)

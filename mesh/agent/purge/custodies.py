@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from kvmesh.agent.disk.disk import Disk
 from kvmesh.agent.disk.holder import DiskUser
 from kvmesh.agent.disk.slots import Members
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.node.purges.replication import LogReplication
 from kvmesh.protocol.queries.purge_log import Custody, LogEntry
 

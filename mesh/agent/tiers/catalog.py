@@ -18,7 +18,7 @@ import msgspec
 from kvmesh.agent.disk.tier import DiskTier
 from kvmesh.agent.provenance.facts import Origin
 from kvmesh.agent.tiers.held_chunks import HeldChunks
-from kvmesh.discovery import Journal
+from kvmesh.discovery.journal.journal import Journal
 from kvmesh.keys.descriptions import describe, description_fields, tag_of
 from kvmesh.keys.namespace import Namespace, unsalted
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Literal, NamedTuple
 
 from kvmesh.protocol.handover import PREFILL_WAIT_S_MAX, SIGNALS_MAX, PrefillEnd
-from kvmesh.protocol.queries import Signals
+from kvmesh.protocol.queries.handovers import Signals
 
 WATCHERS_MAX: Final = 256
 """The maximum number of queries that are woken when a chunk arrives, since each new chunk is checked against all of

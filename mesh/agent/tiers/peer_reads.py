@@ -14,8 +14,7 @@ from typing import Final, Literal
 
 from kvmesh.agent.store.store import Store
 from kvmesh.base.bounded import BoundedDict
-from kvmesh.protocol.queries import PROBE_CHUNKS_MAX, ProbeAnswer, ProbeQuery
-from kvmesh.protocol.queries.fetches import PROBE_SHARE_MAX
+from kvmesh.protocol.queries.fetches import PROBE_CHUNKS_MAX, PROBE_SHARE_MAX, ProbeAnswer, ProbeQuery
 from kvmesh.transport.zmq.lanes import LANE_BYTES_MIN
 
 EXPECTED_MAX: Final = 1 << 18

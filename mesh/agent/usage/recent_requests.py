@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from kvmesh.agent.usage.counters import GetRecord
 from kvmesh.agent.usage.reported_prompts import PrefixLoss
 from kvmesh.node.views.request_search import first_matches
-from kvmesh.protocol.queries import RequestsQuery
+from kvmesh.protocol.queries.views import RequestsQuery
 from kvmesh.protocol.reasons import Reason
 
 

@@ -16,7 +16,7 @@ from kvmesh.node.scoring.turn_table import TurnTable
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.messages import PromptReport
 from kvmesh.protocol.prompt_tags import CHAINS_BYTES_MAX, ListedPrompt, PromptKeys, PromptList, ReportedChain
-from kvmesh.protocol.queries import PromptKeysQuery
+from kvmesh.protocol.queries.prompts import PromptKeysQuery
 from kvmesh.protocol.responses.agent_stats import TagStats
 from kvmesh.transport.limits import KEY_BYTES
 

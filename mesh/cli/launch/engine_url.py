@@ -28,7 +28,7 @@ from kvmesh.client.engine_api import Engine, RejectedError
 from kvmesh.client.mesh import connect
 from kvmesh.config.addresses import join_host_port
 from kvmesh.node.scoring.node_load import EngineStatus
-from kvmesh.protocol.queries import LoadQuery
+from kvmesh.protocol.queries.views import LoadQuery
 
 WILDCARDS: Final = ("", "0.0.0.0", "::")  # noqa: S104
 CHECK_INTERVAL_S: Final = 1.0

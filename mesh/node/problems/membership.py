@@ -10,7 +10,7 @@ from kvmesh.base.wording import listed
 from kvmesh.config.settings import GOSSIP_PORT_DEFAULT, is_loopback
 from kvmesh.discovery.view import NOT_JOINED
 from kvmesh.node.problems.state import NO_STATS, ClusterState, problem
-from kvmesh.protocol.queries import QUOTAS_META
+from kvmesh.protocol.queries.member_meta import QUOTAS_META
 from kvmesh.protocol.responses.problems import Problem
 
 

@@ -11,8 +11,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvmesh.base.errors import CallerError
-from kvmesh.discovery import Discovery, Member
+from kvmesh.discovery.driver import Discovery
 from kvmesh.discovery.gossip.meta import ROLES
+from kvmesh.discovery.membership import Member
 from kvmesh.discovery.view import ViewGap
 from kvmesh.node.purges.log import PurgeLog
 from kvmesh.protocol.queries.purge_log import Custody

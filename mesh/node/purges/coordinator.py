@@ -27,12 +27,13 @@ from msgspec.structs import replace
 from kvmesh.base.bounded import BoundedDict
 from kvmesh.base.errors import CallerError
 from kvmesh.base.tasks import spawn
-from kvmesh.discovery import Discovery, Member
+from kvmesh.discovery.driver import Discovery
+from kvmesh.discovery.membership import Member
 from kvmesh.node.purges.census import NAMES_SHOWN_MAX, Census, census_of, live_members
 from kvmesh.node.purges.log import tombstone_of
 from kvmesh.node.purges.replication import LogReplication
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
-from kvmesh.protocol.queries import Call, ask_peer
+from kvmesh.protocol.queries.calls import Call, ask_peer
 from kvmesh.protocol.queries.purge_log import Custody, LogEntry, PurgeLogQuery, Tombstone, TombstonesQuery, new_id
 from kvmesh.protocol.queries.purges import (
     PURGE_STEP_S,

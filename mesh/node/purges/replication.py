@@ -15,12 +15,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvmesh.base.tasks import spawn
-from kvmesh.discovery import Discovery, Member
+from kvmesh.discovery.driver import Discovery
+from kvmesh.discovery.membership import Member
 from kvmesh.node.purges.census import live_members
 from kvmesh.node.purges.fact_log import FactLog
 from kvmesh.node.purges.log import PurgeLog
 from kvmesh.node.purges.log_file import LogFile
-from kvmesh.protocol.queries import Call, ask_peer
+from kvmesh.protocol.queries.calls import Call, ask_peer
 from kvmesh.protocol.queries.purge_log import LogEntry, PurgeLogAnswer, PurgeLogQuery, Tombstone, TombstonesAnswer
 
 ANSWER_S: Final = 2.0

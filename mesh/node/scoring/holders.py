@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvmesh.discovery import ClusterMap, Run
+from kvmesh.discovery.journal.index import Run
+from kvmesh.discovery.journal.map import ClusterMap
 
 PIECES_MAX: Final = 8
 """The maximum number of contiguous pieces of a prompt to look up. Each costs one search in the cluster index."""

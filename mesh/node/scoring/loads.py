@@ -26,7 +26,9 @@ from kvmesh.base.bounded import BoundedDict
 from kvmesh.base.loop_lag import timeout_without_lag
 from kvmesh.config.settings import is_loopback
 from kvmesh.node.scoring.node_load import NodeLoad
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries.base import Query
+from kvmesh.protocol.queries.calls import Call, ask_peer
+from kvmesh.protocol.queries.views import LoadQuery
 
 LOAD_FRESH_S: Final = 0.5
 LOAD_TIMEOUT_S: Final = 0.25
@@ -49,11 +51,11 @@ class AgentEndpoints(NamedTuple):
     """The namespace of each model that the engines serve, as JSON, by the model's name in requests."""
 
 
-async def ask_briefly(call: queries.Call, address: str, query: queries.Query, answer: type[T]) -> T | None:
+async def ask_briefly(call: Call, address: str, query: Query, answer: type[T]) -> T | None:
     """Query an agent while prompts may wait. None unless it responds within `LOAD_TIMEOUT_S`."""
     try:
         async with timeout_without_lag(LOAD_TIMEOUT_S):
-            return await queries.ask_peer(call, address, query, answer, LAGGED_TIMEOUT_S)
+            return await ask_peer(call, address, query, answer, LAGGED_TIMEOUT_S)
     except TimeoutError:
         return None
 
@@ -63,7 +65,7 @@ class AgentLoads:
 
     def __init__(
         self,
-        call: queries.Call,
+        call: Call,
         own_name: str,
         own_load: Callable[[], NodeLoad],
         shares_kernel: Callable[[str], bool] = lambda _: False,
@@ -128,7 +130,7 @@ class AgentLoads:
         if name == self._own_name:
             load: NodeLoad | None = self._own_load()
         else:
-            load = await ask_briefly(self._call, address, queries.LoadQuery(), NodeLoad)
+            load = await ask_briefly(self._call, address, LoadQuery(), NodeLoad)
 
         if load is None:
             self._known[name] = None, time.monotonic() + SILENT_S

@@ -14,7 +14,7 @@ from random import Random
 from typing import Final
 
 from kvmesh.cost.price import fetch_s, saved_s
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.node.scoring.parameters import DEFAULT, RoutingParameters
 from kvmesh.node.scoring.prompt import ChunkedPrompt
 from kvmesh.node.scoring.score import Candidate, Cost, LoadPlan, Situation, cost_of

@@ -14,7 +14,8 @@ from random import Random
 from statistics import fmean
 from typing import NamedTuple
 
-from kvmesh.discovery import ClusterMap, Run
+from kvmesh.discovery.journal.index import Run
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.node.scoring.account import EngineAccount
 from kvmesh.node.scoring.history import EngineId
 from kvmesh.node.scoring.holders import holders_of

@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from kvmesh.base.bounded import BoundedDict
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.node.scoring.account import EngineAccount, SentRequest
 from kvmesh.node.scoring.history import EngineId
 from kvmesh.node.scoring.loads import AgentEndpoints, AgentLoads
@@ -23,8 +23,10 @@ from kvmesh.node.scoring.prompt import ChunkedPrompt, InferenceRequest, descript
 from kvmesh.node.scoring.prompt_router import Option, PromptRouter, assumed_load
 from kvmesh.node.scoring.score import Cost
 from kvmesh.node.zones import Zones
-from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.queries.calls import Call
+from kvmesh.protocol.queries.member_meta import cache_bytes_of
+from kvmesh.protocol.queries.views import RouteQuery
 
 ACCOUNTS_MAX: Final = 1024
 """The maximum number of per-node `EngineAccount` objects. The least recently used one is dropped first."""
@@ -48,7 +50,7 @@ def prompt_maker(request: InferenceRequest, length: int) -> Callable[[NodeLoad],
 class RouteQueryHandler:
     """Answers `RouteQuery`, and polls the agents for the load reports that it needs."""
 
-    def __init__(self, discovery: Discovery, own_load: Callable[[], NodeLoad], call: queries.Call) -> None:
+    def __init__(self, discovery: Discovery, own_load: Callable[[], NodeLoad], call: Call) -> None:
         self.routes = PromptRouter(discovery.map, zones=Zones(discovery))
         self._accounts = BoundedDict[str, EngineAccount](ACCOUNTS_MAX)
         """The prompts that all clients of this process have sent, by node."""
@@ -72,10 +74,10 @@ class RouteQueryHandler:
 
     def engine_nodes(self) -> dict[str, str]:
         """The addresses of the live agents, without cache nodes, by name."""
-        caches = {member.name for member in self._discovery.members() if queries.cache_bytes_of(member.meta)}
+        caches = {member.name for member in self._discovery.members() if cache_bytes_of(member.meta)}
         return {name: address for name, address in self._discovery.agents().items() if name not in caches}
 
-    async def answer(self, query: queries.RouteQuery) -> dict[str, Any]:
+    async def answer(self, query: RouteQuery) -> dict[str, Any]:
         """The JSON response to a route query: the selected node first, then the others in order of cost."""
         prompt = ChunkedPrompt(unpack_keys(query.keys), query.tokens, query.chunk_tokens, query.chunk_bytes)
         reported = await self.loads(query.nodes)

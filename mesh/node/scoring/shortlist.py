@@ -15,7 +15,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Generic, Protocol, TypeVar
 
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.node.scoring.account import EngineAccount
 from kvmesh.node.scoring.prompt_router import PromptRouter
 

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.journal.tally import Totals
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
 from kvmesh.keys.descriptions import TAIL_LAYOUT, description_fields

@@ -18,10 +18,12 @@ import msgspec
 from msgspec.structs import replace
 
 from kvmesh.base.errors import CallerError
-from kvmesh.discovery import Discovery, Member, MemberState, NamespaceSummary
+from kvmesh.discovery.driver import Discovery
 from kvmesh.discovery.gossip.meta import public_key_text
+from kvmesh.discovery.journal.map import NamespaceSummary
 from kvmesh.discovery.journal.tally import Totals
 from kvmesh.discovery.limits import DESCRIPTIONS_MAX
+from kvmesh.discovery.membership import Member, MemberState
 from kvmesh.keys import descriptions
 from kvmesh.node.scoring.node_load import NO_LOAD, NodeLoad, common_slowdown
 from kvmesh.node.scoring.order import best_order
@@ -34,10 +36,25 @@ from kvmesh.node.views.namespace_names import namespace_names
 from kvmesh.node.views.prefix_holders import PrefixHolders
 from kvmesh.node.views.request_search import search_cluster
 from kvmesh.node.views.top import Top
-from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
-from kvmesh.protocol.queries.calls import ASK_TIMEOUT_S
+from kvmesh.protocol.queries.calls import ASK_TIMEOUT_S, Call, ask_peer
+from kvmesh.protocol.queries.member_meta import ZONE_META, cache_bytes_of
 from kvmesh.protocol.queries.table import Access, Later, QueryTable
+from kvmesh.protocol.queries.views import (
+    ExplainLoadQuery,
+    ExplainQuery,
+    LoadQuery,
+    LocateQuery,
+    MapQuery,
+    ModelSpacesQuery,
+    ModelsQuery,
+    NodesQuery,
+    OrderQuery,
+    PeersRateQuery,
+    RequestsQuery,
+    RouteQuery,
+    TopQuery,
+)
 from kvmesh.protocol.responses.agent_stats import PathRow
 from kvmesh.protocol.responses.cache_map import IndexSummary, MapResponse, NamespaceRow
 from kvmesh.protocol.responses.explain import ExplainResponse, RequestsResponse
@@ -55,7 +72,7 @@ that is not among them, up to this many. Both limits together keep the response 
 class ClusterViews:
     """The cluster as this process sees it. `agent` is None unless this process is one."""
 
-    def __init__(self, discovery: Discovery, call: queries.Call, agent: LocalAgent | None) -> None:
+    def __init__(self, discovery: Discovery, call: Call, agent: LocalAgent | None) -> None:
         self._discovery = discovery
         self._call = call
         self._agent = agent
@@ -68,35 +85,35 @@ class ClusterViews:
 
     def add_queries(self, table: QueryTable) -> None:
         """Have `table` answer with these views."""
-        table.add(queries.NodesQuery, Access.READER, lambda _: Later(self.nodes_and_engines))
-        table.add(queries.ModelsQuery, Access.READER, lambda _: Later(self.models))
-        table.add(queries.TopQuery, Access.READER, lambda _: Later(self.top.document))
-        table.add(queries.MapQuery, Access.READER, self.map_and_models)
-        table.add(queries.LoadQuery, Access.READER, self._load)
-        table.add(queries.LocateQuery, Access.READER, self._locate)
-        table.add(queries.ExplainQuery, Access.READER, self._explain)
-        table.add(queries.ExplainLoadQuery, Access.READER, self.explain_load)
+        table.add(NodesQuery, Access.READER, lambda _: Later(self.nodes_and_engines))
+        table.add(ModelsQuery, Access.READER, lambda _: Later(self.models))
+        table.add(TopQuery, Access.READER, lambda _: Later(self.top.document))
+        table.add(MapQuery, Access.READER, self.map_and_models)
+        table.add(LoadQuery, Access.READER, self._load)
+        table.add(LocateQuery, Access.READER, self._locate)
+        table.add(ExplainQuery, Access.READER, self._explain)
+        table.add(ExplainLoadQuery, Access.READER, self.explain_load)
 
         # A reader must neither influence how other requests are routed, nor learn their ids.
-        table.add(queries.RouteQuery, Access.READER, lambda query: self._route(replace(query, will_send=False)))
-        table.add(queries.RouteQuery, Access.MEMBER, self._route)
-        table.add(queries.RequestsQuery, Access.READER, lambda query: self._requests(replace(query, hides_ids=True)))
-        table.add(queries.RequestsQuery, Access.MEMBER, self._requests)
+        table.add(RouteQuery, Access.READER, lambda query: self._route(replace(query, will_send=False)))
+        table.add(RouteQuery, Access.MEMBER, self._route)
+        table.add(RequestsQuery, Access.READER, lambda query: self._requests(replace(query, hides_ids=True)))
+        table.add(RequestsQuery, Access.MEMBER, self._requests)
 
-        table.add(queries.OrderQuery, Access.MEMBER, self.order)
-        table.add(queries.PeersRateQuery, Access.MEMBER, self.peers_rate)
-        table.add(queries.ModelSpacesQuery, Access.MEMBER, self.model_spaces)
+        table.add(OrderQuery, Access.MEMBER, self.order)
+        table.add(PeersRateQuery, Access.MEMBER, self.peers_rate)
+        table.add(ModelSpacesQuery, Access.MEMBER, self.model_spaces)
 
-    async def about_chain(self, query: queries.LocateQuery | queries.RouteQuery) -> Mapping[str, object]:
+    async def about_chain(self, query: LocateQuery | RouteQuery) -> Mapping[str, object]:
         """Answer a locate or route query. Asks a controller if the local index is full and lacks the chain."""
         keys = unpack_keys(query.keys)
         if controllers := self._cache.controllers(keys):
             address = random.choice(controllers)  # noqa: S311
-            response = await queries.ask_peer(self._call, address, query, dict[str, Any], ASK_TIMEOUT_S)
+            response = await ask_peer(self._call, address, query, dict[str, Any], ASK_TIMEOUT_S)
             if response:
                 return response
 
-        if isinstance(query, queries.LocateQuery):
+        if isinstance(query, LocateQuery):
             return self.locate(keys)
         return await self.route.answer(query)
 
@@ -135,7 +152,7 @@ class ClusterViews:
             node["engines"] = loads.get(node["name"], NO_LOAD).engine_rows()
         return document
 
-    async def map_and_models(self, query: queries.MapQuery) -> MapResponse:
+    async def map_and_models(self, query: MapQuery) -> MapResponse:
         """`map`, with the totals by model, and perhaps the holders of the top prefixes."""
         served = served_names((await self.route.loads()).values())
         models = await by_model(self._discovery.map, served)
@@ -200,7 +217,7 @@ class ClusterViews:
             ],
         }
 
-    def model_spaces(self, query: queries.ModelSpacesQuery) -> dict[str, Any]:
+    def model_spaces(self, query: ModelSpacesQuery) -> dict[str, Any]:
         """The distinct namespaces, ignoring tenants, in which the cluster holds chunks of this model and revision."""
         kinds = {_kind(description) for description in self._discovery.map.described().values()}
         spaces = map(descriptions.description_fields, kinds)
@@ -226,18 +243,18 @@ class ClusterViews:
             holders.append(holder)
         return {"chunks": len(chain), "holders": holders}
 
-    def explain(self, query: queries.ExplainQuery) -> ExplainResponse:
+    def explain(self, query: ExplainQuery) -> ExplainResponse:
         """What a get of a chain would do now."""
         return self._explainer.explain(query, self._own_load().prefill_cost())
 
-    async def explain_load(self, query: queries.ExplainLoadQuery) -> ExplainResponse:
+    async def explain_load(self, query: ExplainLoadQuery) -> ExplainResponse:
         """What this node's engine would load of a prompt now."""
         own = self._own_load()
         loads = [own] if own.reports else (await self.route.loads()).values()
         explainer = LoadExplainer(self._discovery, self._explainer, self._cache, query, own)
         return await explainer.explain(spaces for load in loads for spaces in load.sets)
 
-    def order(self, query: queries.OrderQuery) -> dict[str, Any]:
+    def order(self, query: OrderQuery) -> dict[str, Any]:
         """The document order that gives the longest cached prefix, and that prefix's length in chunks."""
         if query.keep_last > len(query.documents):
             raise CallerError(f"keep_last is {query.keep_last}, but there are only {len(query.documents)} documents")
@@ -255,7 +272,7 @@ class ClusterViews:
         order, held = best_order(space, front, documents, run_of, keep_last=query.keep_last)
         return {"order": order, "held_chunks": held}
 
-    async def peers_rate(self, query: queries.PeersRateQuery) -> dict[str, Any]:
+    async def peers_rate(self, query: PeersRateQuery) -> dict[str, Any]:
         """The median prefill throughput of the peers that hold the most chunks of a namespace."""
         base_id = self._agent.base_of(query.space_id) if self._agent else query.space_id
         held = self._discovery.map.chunks_by_node(base_id)
@@ -277,7 +294,7 @@ class ClusterViews:
     def _own_load(self) -> NodeLoad:
         return NodeLoad() if self._agent is None else self._agent.load()
 
-    def _load(self, _: queries.LoadQuery) -> msgspec.Raw | Later:
+    def _load(self, _: LoadQuery) -> msgspec.Raw | Later:
         return Later(self._all_models) if self._agent is None else msgspec.Raw(self._agent.load().encode())
 
     async def _all_models(self) -> msgspec.Raw:
@@ -286,14 +303,14 @@ class ClusterViews:
         serves = {name: space for agent in agents for name, space in agent.models.items()}
         return msgspec.Raw(NodeLoad(serves=serves).encode())
 
-    def _locate(self, query: queries.LocateQuery) -> LocateResponse | Later:
+    def _locate(self, query: LocateQuery) -> LocateResponse | Later:
         keys = unpack_keys(query.keys)
         return Later(functools.partial(self.about_chain, query)) if self._cache.controllers(keys) else self.locate(keys)
 
-    def _route(self, query: queries.RouteQuery) -> Later:
+    def _route(self, query: RouteQuery) -> Later:
         return Later(functools.partial(self.about_chain, query))
 
-    def _requests(self, query: queries.RequestsQuery) -> RequestsResponse | Later:
+    def _requests(self, query: RequestsQuery) -> RequestsResponse | Later:
         own = None if self._agent is None else self._agent.requests
         if not query.is_forwarded:
             return Later(functools.partial(search_cluster, self._discovery, self._call, own, query))
@@ -301,7 +318,7 @@ class ClusterViews:
             raise CallerError("this node has taken the address of an agent")
         return own(query)
 
-    def _explain(self, query: queries.ExplainQuery) -> ExplainResponse | Later:
+    def _explain(self, query: ExplainQuery) -> ExplainResponse | Later:
         keys = unpack_keys(query.keys)
         controllers = self._cache.controllers(keys)
 
@@ -323,8 +340,8 @@ class ClusterViews:
         return {
             "name": member.name,
             "role": member.role,
-            "cache_node": bool(queries.cache_bytes_of(member.meta)),
-            "zone": member.meta.get(queries.ZONE_META) if member.protocol_version else None,
+            "cache_node": bool(cache_bytes_of(member.meta)),
+            "zone": member.meta.get(ZONE_META) if member.protocol_version else None,
             "state": member.state.value,
             "version": member.meta.get("version") if member.protocol_version else None,
             "protocol": member.protocol_version,

@@ -15,12 +15,12 @@ from typing import Final
 from kvmesh.base.errors import CallerError
 from kvmesh.cost.estimates import Estimate, FetchRequest
 from kvmesh.cost.price import PrefillCost, fetch_s
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.node.scoring import parameters
 from kvmesh.node.views.load_prediction import Prediction
 from kvmesh.node.views.local_agent import LocalAgent, LocalCache
-from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.queries.views import ExplainQuery
 from kvmesh.protocol.responses.agent_stats import OWN_DISK
 from kvmesh.protocol.responses.explain import ExplainedChunk, ExplainResponse, MissedChunks
 
@@ -37,7 +37,7 @@ class Explainer:
         self._cache = cache
         self._agent = agent
 
-    def explain(self, query: queries.ExplainQuery, prefill: PrefillCost | None) -> ExplainResponse:
+    def explain(self, query: ExplainQuery, prefill: PrefillCost | None) -> ExplainResponse:
         """The response for one get. `prefill`: the local engines' cost model, used if the query has no throughput."""
         keys = _keys_of(query)
         rate = query.prefill_tokens_per_s or _mean_rate(prefill, len(keys) * query.chunk_tokens)
@@ -49,9 +49,7 @@ class Explainer:
         prediction = Prediction(estimate.chunks, estimate.reason, set(estimate.missing), fetches, query.deadline_s)
         return self.response(query, prediction, None if rate is None else PrefillCost(rate))
 
-    def response(
-        self, query: queries.ExplainQuery, prediction: Prediction, prefill: PrefillCost | None
-    ) -> ExplainResponse:
+    def response(self, query: ExplainQuery, prediction: Prediction, prefill: PrefillCost | None) -> ExplainResponse:
         """Add the holders and miss reasons of the query's chain to a prediction."""
         keys = _keys_of(query)
         found = prediction.chunks
@@ -116,7 +114,7 @@ class Explainer:
         return chunks
 
 
-def _keys_of(query: queries.ExplainQuery) -> Sequence[bytes]:
+def _keys_of(query: ExplainQuery) -> Sequence[bytes]:
     keys = unpack_keys(query.keys)
     if len(keys) > EXPLAINED_CHUNKS_MAX:
         raise CallerError(f"the prompt has {len(keys)} chunks: explain accepts at most {EXPLAINED_CHUNKS_MAX}")

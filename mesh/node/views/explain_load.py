@@ -17,7 +17,7 @@ import numpy as np
 from kvmesh.base.errors import CallerError
 from kvmesh.cost.estimates import FetchRequest
 from kvmesh.cost.load_policy import LoadPolicy
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.keys import descriptions
 from kvmesh.keys.heads import common_fields, has_pages, head_bytes_range, writer_shards
 from kvmesh.keys.namespace import Namespace
@@ -28,8 +28,8 @@ from kvmesh.node.views.explain import Explainer
 from kvmesh.node.views.load_prediction import Chain, ChainEstimate, LoadPredictor
 from kvmesh.node.views.local_agent import LocalCache
 from kvmesh.protocol.engine_report import LoadTerms
-from kvmesh.protocol.queries import ExplainLoadQuery, ExplainQuery
 from kvmesh.protocol.queries.calls import ASK_TIMEOUT_S
+from kvmesh.protocol.queries.views import ExplainLoadQuery, ExplainQuery
 from kvmesh.protocol.responses.explain import ExplainResponse
 
 EXPLAINED_KEYS_MAX: Final = 1 << 18

@@ -18,8 +18,9 @@ from kvmesh.node.problems.state import ClusterState, NodeStats
 from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.node.views.cluster_views import ClusterViews
 from kvmesh.node.views.local_agent import LocalAgent
-from kvmesh.protocol.queries import Call, LoadQuery, ProblemsQuery, StatsQuery, ask_peer
+from kvmesh.protocol.queries.calls import Call, ask_peer
 from kvmesh.protocol.queries.table import Access, QueryTable
+from kvmesh.protocol.queries.views import LoadQuery, ProblemsQuery, StatsQuery
 from kvmesh.protocol.responses.nodes import MemberRow
 from kvmesh.protocol.responses.problems import Problem, ProblemsResponse
 from kvmesh.protocol.responses.stats import StatsResponse

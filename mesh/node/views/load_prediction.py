@@ -19,7 +19,7 @@ from kvmesh.cost.estimates import FetchRequest
 from kvmesh.cost.load_choice import call_deadline_s, choose_load, count_pages, lengths_worth_loading
 from kvmesh.cost.load_policy import LoadPolicy
 from kvmesh.cost.price import fetch_s, prefix_costs_s
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.node.scoring import parameters

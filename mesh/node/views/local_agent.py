@@ -8,11 +8,12 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
 from kvmesh.cost.estimates import Estimate, FetchRequest
-from kvmesh.discovery import Discovery, Run
+from kvmesh.discovery.driver import Discovery
+from kvmesh.discovery.journal.index import Run
 from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.node.views.load_prediction import ChainEstimate
 from kvmesh.node.views.misses import MissReasons
-from kvmesh.protocol.queries import RequestsQuery
+from kvmesh.protocol.queries.views import RequestsQuery
 from kvmesh.protocol.reasons import Reason
 from kvmesh.protocol.responses.agent_stats import PathRow
 from kvmesh.protocol.responses.cache_map import LabelRow

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.discovery.journal.departures import DepartureCause
 from kvmesh.keys.descriptions import describe, description_fields, differing_fields, mismatch_notes, stage_of
 from kvmesh.keys.namespace import Namespace

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from kvmesh.discovery import NamespaceSummary
+from kvmesh.discovery.journal.map import NamespaceSummary
 from kvmesh.keys.descriptions import TAIL_LAYOUT, description_fields, tag_of
 
 ADAPTER_MARK: Final = " lora "

@@ -12,11 +12,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, cast
 
 from kvmesh.base.turns import in_turns
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.node.views.local_agent import LocalAgent
 from kvmesh.protocol.blobs import unpack_keys
-from kvmesh.protocol.queries import Call, InspectQuery, LocateQuery, PrefixKeysQuery, ask_peer
-from kvmesh.protocol.queries.views import INSPECTED_MAX
+from kvmesh.protocol.queries.calls import Call, ask_peer
+from kvmesh.protocol.queries.views import INSPECTED_MAX, InspectQuery, LocateQuery, PrefixKeysQuery
 from kvmesh.protocol.responses.cache_map import MappedPrefix
 from kvmesh.protocol.responses.explain import InspectResponse
 from kvmesh.protocol.responses.locate import LocateResponse

@@ -13,9 +13,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from kvmesh.discovery import Discovery, Member, MemberState
-from kvmesh.protocol.queries import Call, RequestsQuery, ask_peer
-from kvmesh.protocol.queries.views import REQUESTS_LISTED_MAX
+from kvmesh.discovery.driver import Discovery
+from kvmesh.discovery.membership import Member, MemberState
+from kvmesh.protocol.queries.calls import Call, ask_peer
+from kvmesh.protocol.queries.views import REQUESTS_LISTED_MAX, RequestsQuery
 from kvmesh.protocol.responses.explain import NodeRequest, RequestsResponse
 
 TIMEOUT_S: Final = 1.0
@@ -55,6 +56,7 @@ async def search_cluster(
     answered = [answer for answer in answers if answer is not None]
 
     rows: list[NodeRequest] = [row for answer in answered for row in answer["requests"]]
+    # Ages need no common clock. They order the requests of two nodes only up to the time between their answers.
     rows.sort(key=lambda row: row["age_s"])
     gap = discovery.view_gap
     return {

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from kvmesh.discovery import Discovery
-from kvmesh.protocol.queries import Call, EndHandoverQuery, Signals, SignalsQuery, ask_peer
-from kvmesh.protocol.queries.calls import ASK_TIMEOUT_S
-from kvmesh.protocol.queries.handovers import ANSWER_S
+from kvmesh.discovery.driver import Discovery
+from kvmesh.protocol.queries.calls import ASK_TIMEOUT_S, Call, ask_peer
+from kvmesh.protocol.queries.handovers import ANSWER_S, EndHandoverQuery, Signals, SignalsQuery
 
 
 async def ask_prefill_node(discovery: Discovery, call: Call, query: EndHandoverQuery | SignalsQuery) -> Signals:

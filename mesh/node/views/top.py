@@ -18,10 +18,13 @@ from typing import Annotated, Final, cast
 import msgspec
 from msgspec.structs import asdict, replace
 
-from kvmesh.discovery import Discovery, Member, MemberState
+from kvmesh.discovery.driver import Discovery
+from kvmesh.discovery.membership import Member, MemberState
 from kvmesh.node.views.savings import cluster_savings, period_text
 from kvmesh.protocol.histogram import quantile
-from kvmesh.protocol.queries import Call, StatsQuery, UsageQuery, ask_peer, cache_bytes_of
+from kvmesh.protocol.queries.calls import Call, ask_peer
+from kvmesh.protocol.queries.member_meta import cache_bytes_of
+from kvmesh.protocol.queries.views import StatsQuery, UsageQuery
 from kvmesh.protocol.reasons import SOURCES
 from kvmesh.protocol.responses.stats import BreakRow
 from kvmesh.protocol.responses.top import ModelUsageRow, PrefixRow, RoutingQuality, TopResponse, Ttft, UsageRow

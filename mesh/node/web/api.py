@@ -13,7 +13,7 @@ from typing import Final
 
 from aiohttp import web
 
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.node.views.cluster_views import ClusterViews
 from kvmesh.node.views.health_poll import METRICS_FRESH_S_PER_PEER, HealthPoll
 from kvmesh.node.web import map_api, metrics, openapi
@@ -22,8 +22,8 @@ from kvmesh.node.web.overview import Overview
 from kvmesh.node.web.prompt import Prompt, ResolvedPrompt, resolve_prompt
 from kvmesh.node.web.server import json_response, read
 from kvmesh.protocol.blobs import pack_keys
-from kvmesh.protocol.queries import ExplainLoadQuery, InspectQuery, LocateQuery, MapQuery
 from kvmesh.protocol.queries.table import QueryTable
+from kvmesh.protocol.queries.views import ExplainLoadQuery, InspectQuery, LocateQuery, MapQuery
 from kvmesh.protocol.responses.nodes import NodesResponse
 from kvmesh.protocol.responses.stats import StatsResponse
 from kvmesh.protocol.responses.top import TopResponse

@@ -12,7 +12,7 @@ from typing import Final
 
 from aiohttp import web
 
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.node.web.guard import OPEN_PATH, READY_PATH
 from kvmesh.node.web.server import error_response, json_response
 

@@ -13,7 +13,7 @@ from kvmesh.base.errors import ProtocolError
 from kvmesh.node.views.cluster_views import ClusterViews
 from kvmesh.node.web.server import json_response, read
 from kvmesh.protocol.blobs import check_keys
-from kvmesh.protocol.queries import LocateQuery
+from kvmesh.protocol.queries.views import LocateQuery
 
 
 class _Row(msgspec.Struct):

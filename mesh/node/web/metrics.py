@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 
 from kvmesh.base.units import GIB
 from kvmesh.base.version import __version__
-from kvmesh.discovery import MemberState
+from kvmesh.discovery.membership import MemberState
 from kvmesh.protocol.responses.agent_stats import Durations, EvictedTokens, TenantRow
 from kvmesh.protocol.responses.problems import CAUSES, Problem
 from kvmesh.protocol.responses.stats import RouterStats, StatsResponse, TransportStats

@@ -22,7 +22,8 @@ from typing import Any, Final
 import msgspec
 
 from kvmesh.base.wording import natural_order
-from kvmesh.discovery import ClusterMap, Discovery, NamespaceSummary
+from kvmesh.discovery.driver import Discovery
+from kvmesh.discovery.journal.map import ClusterMap, NamespaceSummary
 from kvmesh.keys import descriptions
 from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.node.views.cache_map import served_names

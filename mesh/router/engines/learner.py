@@ -22,14 +22,15 @@ from kvmesh.base.errors import ProtocolError
 from kvmesh.base.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.base.supervisor import report_error
 from kvmesh.base.tasks import spawn
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.node.scoring.account import SentRequest
 from kvmesh.node.scoring.history import KnownPrompt, PromptHistories
 from kvmesh.node.scoring.node_load import NO_LOAD, NodeLoad
 from kvmesh.node.scoring.prompt import ChunkedPrompt
-from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import check_keys, unpack_keys
 from kvmesh.protocol.prompt_tags import ListedPrompt, PromptKeys, PromptList, PromptTag
+from kvmesh.protocol.queries.base import Query
+from kvmesh.protocol.queries.prompts import PromptBreakQuery, PromptKeysQuery, PromptListQuery
 from kvmesh.router.engines.engine import Engine
 from kvmesh.router.engines.pool import EnginePool
 from kvmesh.router.engines.self_check import SelfCheck
@@ -57,10 +58,10 @@ T = TypeVar("T")
 class AskAgent(Protocol):
     """Sends a query to the agent `node`. Returns None on a timeout."""
 
-    async def __call__(self, node: str, query: queries.Query, answer: type[T]) -> T | None: ...
+    async def __call__(self, node: str, query: Query, answer: type[T]) -> T | None: ...
 
 
-async def ask_nobody(node: str, query: queries.Query, answer: type[T]) -> T | None:
+async def ask_nobody(node: str, query: Query, answer: type[T]) -> T | None:
     """A no-op `AskAgent`, for a proxy that is not part of a mesh."""
     return None
 
@@ -126,7 +127,7 @@ class KeyLearner:
         chains: dict[bytes, Sequence[bytes]] = {}
         for node in prompt.holders:
             if node in self._engines.loads:
-                response = await self._ask(node, queries.PromptKeysQuery(prompt.tag, all_chains=True), PromptKeys)
+                response = await self._ask(node, PromptKeysQuery(prompt.tag, all_chains=True), PromptKeys)
                 chains |= {space_id: unpack_keys(keys) for space_id, keys in _chains_in(response, b"").items()}
         return chains
 
@@ -183,7 +184,7 @@ class KeyLearner:
             cause = analysis.cause or cause
             analysis.finish(lost_tokens, cause)
         if lost_tokens:
-            await self._ask(engine.node, queries.PromptBreakQuery(turn.tag.prompt, cause, lost_tokens), object)
+            await self._ask(engine.node, PromptBreakQuery(turn.tag.prompt, cause, lost_tokens), object)
 
     def _judge(self, turn: SentTurn, expected: bytes, keys: bytes | None, *, is_reported: bool) -> None:
         if not is_reported:
@@ -233,7 +234,7 @@ class KeyLearner:
         seq = self._listed_seq.get(node, 0)
         if seq >= newest_seq:  # an agent's clock may have been set back
             seq = 0
-        response = await self._ask(node, queries.PromptListQuery(seq), PromptList)
+        response = await self._ask(node, PromptListQuery(seq), PromptList)
         if response is None:
             return
 
@@ -243,7 +244,7 @@ class KeyLearner:
         self._listed_seq[node] = max(response.seq, newest_seq)
 
     async def _fetch_from(self, node: str, tag: bytes, known: bytes) -> bool:
-        query = queries.PromptKeysQuery(tag, len(known) // KEY_BYTES, known[-KEY_BYTES:])
+        query = PromptKeysQuery(tag, len(known) // KEY_BYTES, known[-KEY_BYTES:])
         response = await self._ask(node, query, PromptKeys)
         chains = _chains_in(response, known)
         if response is None or not chains:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries.member_meta import DISKS_META
 from kvmesh.tools.answers import transfer
 from kvmesh.tools.answers.examinee import Copy, Examinee
 from kvmesh.tools.answers.questions import Answer, Question
@@ -113,7 +113,7 @@ class Baselines:
         meta = self.agents.meta(writer.node)
         with self.agents.client(writer.node) as agent:
             chains = transfer.saved_chains(agent, writer, quiz.document, copy.salt)
-            if meta.get(queries.DISKS_META, "0") == "0":
+            if meta.get(DISKS_META, "0") == "0":
                 return Saved(chains, "the writer's agent has none")
             if not transfer.pass_through_disk(agent, chains):
                 return Saved(chains, "the writer's agent has not written the document")

@@ -19,8 +19,9 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.node.host import TIMES, host_facts
 from kvmesh.node.scoring.node_load import EngineStatus, NodeLoad
-from kvmesh.protocol import queries
 from kvmesh.protocol.engine_report import REFUSAL, LoadTerms
+from kvmesh.protocol.queries.base import Query
+from kvmesh.protocol.queries.views import LoadQuery
 
 if TYPE_CHECKING:
     from kvmesh.protocol.responses.nodes import MemberRow
@@ -100,7 +101,7 @@ class Agents:
         for name, member in sorted(self._members.items()):
             try:
                 with self.client(name) as client:
-                    load = msgspec.json.decode(msgspec.json.encode(ask(client, queries.LoadQuery())), type=NodeLoad)
+                    load = msgspec.json.decode(msgspec.json.encode(ask(client, LoadQuery())), type=NodeLoad)
                 for status in dict.fromkeys(load.statuses):
                     self._count(census, member, load, status)
             except WrongKeyError:
@@ -140,7 +141,7 @@ class Agents:
         return ""
 
 
-def ask(client: ClusterClient, query: queries.Query) -> dict[str, Any]:
+def ask(client: ClusterClient, query: Query) -> dict[str, Any]:
     """Send a query for which clients have no method."""
     return client._ask(query)  # noqa: SLF001 - no public API
 

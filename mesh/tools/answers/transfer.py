@@ -11,8 +11,9 @@ from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.prompts import prompt_chain
-from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
+from kvmesh.protocol.queries.fetches import PrefetchSetQuery, RereadQuery
+from kvmesh.protocol.queries.views import ChangesQuery
 from kvmesh.protocol.responses.explain import InspectedChunk
 from kvmesh.tools.answers.errors import NoHitError
 from kvmesh.tools.answers.replicas import Replica, ask
@@ -68,7 +69,7 @@ def pass_through_disk(agent: ClusterClient, chains: Chains) -> bool:
     asked for twice, which an agent writes anyway.
     """
     _wait_while(agent, chains, lambda chunk: chunk.get("unwritten", False))
-    reread: int = sum(ask(agent, queries.RereadQuery(pack_keys(keys)))["chunks"] for _, keys in chains)
+    reread: int = sum(ask(agent, RereadQuery(pack_keys(keys)))["chunks"] for _, keys in chains)
     _wait_while(agent, chains, lambda chunk: chunk["tier"] == "disk")
     return 2 * reread > sum(len(keys) for _, keys in chains)
 
@@ -115,9 +116,9 @@ def _wait_for_index(agent: ClusterClient, chains: Chains) -> None:
 def _start_prefetch(agent: ClusterClient, chains: Chains) -> None:
     for space, keys in chains:
         chain = (namespace_to_json(space), pack_keys(keys), AttentionWindow())
-        ask(agent, queries.PrefetchSetQuery([chain], SLOW_TOKENS_PER_S, crosses_zones=True))
+        ask(agent, PrefetchSetQuery([chain], SLOW_TOKENS_PER_S, crosses_zones=True))
 
 
 def _held(agent: ClusterClient, chains: Chains) -> set[bytes]:
     keys = [key for _, chain in chains for key in chain]
-    return {keys[index] for index in ask(agent, queries.ChangesQuery(pack_keys(keys), epoch=0, seq=0))["held"]}
+    return {keys[index] for index in ask(agent, ChangesQuery(pack_keys(keys), epoch=0, seq=0))["held"]}

@@ -34,8 +34,15 @@ class Stopped(BaseException):
         self.exit_code = 128 + number
 
 
-def run(*, json: bool, model: str | None, stay: bool) -> int:
-    """See `kvmesh.tools.demo.run`."""
+def run(*, json: bool = False, model: str | None = None, stay: bool = False) -> int:
+    """Run the demo and return the exit code: 0 for success, 1 for an error, 130 after Ctrl-C.
+
+    `json`: print only the figures, as one JSON document.
+    `model`: the folder of a transformers model to use in place of SmolLM2-135M-Instruct.
+    `stay`: then keep the cluster running under traffic, until Ctrl-C or SIGTERM, which count as success.
+
+    Raises `SettingsError` if the model is missing or cannot be used.
+    """
     check_packages()
     given = given_model(model) if model is not None else None
     account = Narrator(_console(json))

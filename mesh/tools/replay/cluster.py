@@ -30,8 +30,8 @@ from msgspec.structs import replace
 from kvmesh.agent.store.retention import Keep
 from kvmesh.base.limits import ENGINE_DEADLINE_MIN_S, TAIL_TTL_S
 from kvmesh.cost.price import saved_s
-from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.journal.departures import DepartureLog
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.node.scoring.holders import holders_of
 from kvmesh.node.scoring.loads import LOAD_FRESH_S
 from kvmesh.node.scoring.parameters import DEFAULT, RoutingParameters

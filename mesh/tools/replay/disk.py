@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
 from kvmesh.agent.disk.asked import AskedKeys, stored_length
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 
 
 class SimulatedDisk:

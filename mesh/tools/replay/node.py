@@ -13,7 +13,7 @@ from kvmesh.agent.store.eviction import Eviction
 from kvmesh.agent.store.quotas import TenantShares
 from kvmesh.agent.store.store import Store
 from kvmesh.agent.usage.memory_pressure import MemoryPressure
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.node.scoring.account import EngineAccount
 from kvmesh.node.scoring.history import EngineId

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.store.spill import SpillPlanner
 from kvmesh.agent.store.store import Store
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.node.scoring import parameters
 from kvmesh.tools.replay.link import SimulatedLink
 

@@ -8,8 +8,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from kvmesh.discovery.gossip.network import read_members_file
-from kvmesh.discovery.gossip.network.members_file import write_members_file
+from kvmesh.discovery.gossip.network.members_file import read_members_file, write_members_file
 from kvmesh.discovery.gossip.swim.events import (
     AnswerPushPull,
     NamedEndpoint,

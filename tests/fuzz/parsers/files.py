@@ -31,7 +31,8 @@ from kvmesh.agent import process as agent_process
 from kvmesh.cli import main
 from kvmesh.cli.app import app
 from kvmesh.cli.output.printing import ERROR
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries import calls
+from kvmesh.protocol.queries.views import MapQuery, NodesQuery, ProblemsQuery, TopQuery
 from tests.mesh.agent.tiers.purge_targets import SPACES
 from tests.mesh.agent.tiers.support import SPACE, chain
 from tests.support import content
@@ -144,8 +145,8 @@ def _read_all_chunks(agents: LocalAgents, disk: Path) -> int:
     agent = agents.start("a", memory=16 * SPACE.chunk_bytes, disks=disks, insecure=True)  # as the purges were written
     agents.wait_for(lambda: agent.disk.disks[0].state != "loading" and not agent.held.provenance.opening)
 
-    for query in (queries.MapQuery(), queries.TopQuery(), queries.NodesQuery(), queries.ProblemsQuery()):
-        agents.run(agent.node.handle(queries.CALL_PREFIX + queries.encode(query)))
+    for query in (MapQuery(), TopQuery(), NodesQuery(), ProblemsQuery()):
+        agents.run(agent.node.handle(calls.CALL_PREFIX + calls.encode(query)))
 
     mesh = agents.mesh("a")
     return sum(content.get(mesh, space, chain(0, CHUNKS_PER_SPACE, space), LONG_S)[0] for space in STORED_SPACES)

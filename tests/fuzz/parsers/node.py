@@ -25,17 +25,20 @@ import msgspec
 
 import kvmesh.node.web.api
 import kvmesh.node.web.dynamo.selection  # noqa: F401 - agents import these late, and a guided run must see them imported
-from kvmesh import discovery
 from kvmesh.agent.kv_events.gpu_cache import AllBlocksCleared, BlockRemoved, BlockStored, EngineCache
 from kvmesh.base.errors import KVMeshError
 from kvmesh.base.limits import AGENT_PROTOCOL_VERSION
+from kvmesh.discovery.driver import CALL_PREFIX as DISCOVERY_PREFIX
 from kvmesh.discovery.messages import JournalRequest
 from kvmesh.keys.descriptions import describe, namespace_to_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.node.process import CALL_PREFIX
-from kvmesh.protocol import messages, queries
+from kvmesh.protocol import messages
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.frames import framed
+from kvmesh.protocol.queries.migration import DrainNodeQuery, DrainQuery
+from kvmesh.protocol.queries.purge_log import PurgeLogQuery
+from kvmesh.protocol.queries.purges import CensusQuery, PurgeQuery, PurgeStepQuery
 from kvmesh.protocol.queries.table import Access
 from kvmesh.transport.codec import encode
 from kvmesh.transport.interface import CallHandler
@@ -66,12 +69,12 @@ KNOWN = {
     "buckets": [b"\0", b"\1\2"],
 }
 LASTING_QUERIES = (
-    queries.DrainQuery,
-    queries.DrainNodeQuery,
-    queries.PurgeQuery,
-    queries.PurgeStepQuery,
-    queries.PurgeLogQuery,
-    queries.CensusQuery,
+    DrainQuery,
+    DrainNodeQuery,
+    PurgeQuery,
+    PurgeStepQuery,
+    PurgeLogQuery,
+    CensusQuery,
 )
 """They would leave the agents without chunks for the rest of the run."""
 MEMBER_QUERIES = [kind for kind in ALL_QUERIES.values() if kind not in LASTING_QUERIES]
@@ -132,7 +135,7 @@ class Nodes:
     def member_call(self, choices: Choices) -> str:
         if choices.one_in(4):
             request = typed(choices, JournalRequest, KNOWN | {"epoch": [self._node.epoch]})
-            data = discovery.CALL_PREFIX + encode(request)
+            data = DISCOVERY_PREFIX + encode(request)
         else:
             data = CALL_PREFIX + msgspec.msgpack.encode(typed(choices, choices.of(MEMBER_QUERIES), KNOWN))
 

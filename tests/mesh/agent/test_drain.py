@@ -8,7 +8,8 @@ import pytest
 from kvmesh.agent.migration.receiver import adopted_terms
 from kvmesh.agent.migration.sender import drain
 from kvmesh.base.errors import CallerError, KVMeshError, ProtocolError
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries import calls
+from kvmesh.protocol.queries.migration import DrainQuery
 from tests.mesh.agent.small_cluster import nodes, put
 from tests.mesh.agent.tiers.support import SPACE, chain
 from tests.support import content
@@ -110,7 +111,7 @@ def test_drain_is_refused_if_no_peer_takes_chunks(agents):
 
 def test_a_remote_client_drains_no_node_that_it_has_not_named(agents):
     _, b = nodes(agents, a=16, b=16)
-    request = queries.CALL_PREFIX + queries.encode(queries.DrainQuery(1.0))
+    request = calls.CALL_PREFIX + calls.encode(DrainQuery(1.0))
     with pytest.raises(KVMeshError, match="only on its socket"):
         agents.run(b.agent.node.transport.call("a:1", request, timeout_s=5))
 

@@ -20,8 +20,7 @@ from kvmesh.config.settings import RouterSettings
 from kvmesh.cost.price import PRICE_SHARE
 from kvmesh.node.scoring.parameters import DEFAULT
 from kvmesh.node.web.metrics import exposition_text
-from kvmesh.protocol.queries import ProbeQuery
-from kvmesh.protocol.queries.fetches import PROBE_SHARE_MAX
+from kvmesh.protocol.queries.fetches import PROBE_SHARE_MAX, ProbeQuery
 from kvmesh.router.process import open_router
 from kvmesh.transport.interface import Outcome
 from kvmesh.transport.memory import MemoryTransport

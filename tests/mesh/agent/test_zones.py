@@ -5,7 +5,7 @@ import pytest
 from kvmesh.agent.fetch.events import Holder
 from kvmesh.base.errors import SettingsError
 from kvmesh.config.settings import AgentSettings
-from kvmesh.protocol.queries import Referral
+from kvmesh.protocol.queries.fetches import Referral
 from kvmesh.tools.answers import transfer
 from tests.mesh.agent.small_cluster import put
 from tests.mesh.agent.tiers.support import SPACE, Node, chain

@@ -12,7 +12,7 @@ from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.cli.doctor.agent_settings import check_settings
 from kvmesh.cli.doctor.running import check_running
 from kvmesh.cli.flags import options
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.keys.descriptions import describe, tag_of
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.prompts import with_salt

@@ -55,8 +55,8 @@ def test_doctor_passes_agent_flags_and_environment_variables_to_its_checks(cli: 
 
 def test_demo_command_returns_exit_code_of_demo(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     told: list[Any] = []
-    demo = ModuleType("kvmesh.tools.demo")
+    demo = ModuleType("kvmesh.tools.demo.main")
     demo.run = lambda **given: told.append(given) or 1  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "kvmesh.tools.demo", demo)
+    monkeypatch.setitem(sys.modules, "kvmesh.tools.demo.main", demo)
     assert cli("demo", "--json", "--model", "/m").code == 1
     assert told == [{"json": True, "model": "/m", "stay": False}]

@@ -65,10 +65,12 @@ def test_any_id_that_a_client_chooses_is_found_and_printed_as_text(cli, agents, 
     assert len(ran.out) < 400
 
 
+@pytest.mark.virtual_time
 def test_misses_of_a_busy_model_do_not_hide_those_of_another(cli, agents, meshes):
     request(meshes["b"], "rare", CODE)
     for number in range(30):
         request(meshes["bc"[number % 2]], f"busy-{number}")
+        agents.advance(0.1)
     request(meshes["d"], "only-new-chunks", engine_tokens=24)
     request(meshes["d"], "hit", engine_tokens=32)
 

@@ -12,7 +12,8 @@ from kvmesh.base.errors import ProtocolError
 from kvmesh.config.settings import ControllerSettings
 from kvmesh.node.controller import open_controller
 from kvmesh.node.process import MeshProcess
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries import calls
+from kvmesh.protocol.queries.views import NodesQuery
 
 
 def facts(tmp_path: Path, advertise: str = "", port: int = 0, **given: Any) -> tuple[dict[str, object], str]:
@@ -66,6 +67,6 @@ def test_address_and_port_are_advertised_together(tmp_path: Path) -> None:
 def test_call_to_a_node_that_is_still_starting_is_refused() -> None:
     """Peers know the address of a restarting node, and may call it when only its transport is running."""
     node = MeshProcess("c", "controller", 1, dict)
-    for request in (b"D", queries.CALL_PREFIX + queries.encode(queries.NodesQuery()), b"?"):
+    for request in (b"D", calls.CALL_PREFIX + calls.encode(NodesQuery()), b"?"):
         with pytest.raises(ProtocolError, match="this node is starting"):
             asyncio.run(node.handle(request))

@@ -33,7 +33,7 @@ from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
 
 from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.config.settings import RouterSettings
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.protocol.engine_report import EngineReport

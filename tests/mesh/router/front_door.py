@@ -14,7 +14,7 @@ from yarl import URL
 
 from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.config.settings import RouterSettings
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.router.engines.pool import EnginePool

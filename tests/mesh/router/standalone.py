@@ -11,8 +11,7 @@ import aiohttp
 
 from kvmesh.config.settings import RouterSettings
 from kvmesh.router.process import open_router
-from kvmesh.transport import ChunkSource, Transport
-from kvmesh.transport.interface import CallHandler
+from kvmesh.transport.interface import CallHandler, ChunkSource, Transport
 from kvmesh.transport.memory import MemoryNetwork
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until_async

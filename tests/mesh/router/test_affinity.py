@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.node.scoring.parameters import DEFAULT, RoutingParameters

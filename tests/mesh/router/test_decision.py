@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kvmesh.config.settings import RouterSettings
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.keys import descriptions

@@ -16,7 +16,7 @@ from aiohttp.test_utils import TestServer
 
 from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
 from kvmesh.config.settings import RouterSettings
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.node.scoring.prompt_router import PromptRouter
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Chain, Handover
 from kvmesh.router.engines.engine_state import FAILURES_MAX

@@ -19,7 +19,7 @@ from google.protobuf.struct_pb2 import Struct
 from grpc_health.v1 import health_pb2
 
 from kvmesh.config.settings import RouterSettings
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.keys import descriptions
 from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.node.scoring.prompt_router import PromptRouter

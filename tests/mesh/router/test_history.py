@@ -16,7 +16,7 @@ import kvmesh
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 from kvmesh.node.web.metrics import exposition_text
 from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, PATHS
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries.prompts import PromptKeysQuery
 from kvmesh.router import process
 from kvmesh.router.engines import learner, self_check
 from kvmesh.router.engines.engine import Attempt
@@ -164,7 +164,7 @@ def test_a_decision_queries_only_the_agent_that_has_the_previous_turn(agents, mo
     asked, ask = [], process.RouterTasks.ask_agent
 
     async def noted(self, node, query, answer):
-        asked.extend([node] * isinstance(query, queries.PromptKeysQuery))
+        asked.extend([node] * isinstance(query, PromptKeysQuery))
         return await ask(self, node, query, answer)
 
     monkeypatch.setattr(process.RouterTasks, "ask_agent", noted)

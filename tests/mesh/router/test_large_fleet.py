@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from kvmesh.config.settings import RouterSettings
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.node.scoring.account import EngineAccount

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.node.scoring.prompt import InferenceRequest

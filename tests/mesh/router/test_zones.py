@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.node.scoring.prompt import InferenceRequest
 from kvmesh.node.scoring.prompt_router import PromptRouter

@@ -18,8 +18,9 @@ import msgspec
 from kvmesh.agent.store.retention import Keep
 from kvmesh.agent.store.store import Store
 from kvmesh.agent.tiers.held_chunks import HeldChunks
-from kvmesh.discovery import Discovery
-from kvmesh.protocol.queries import Call, OfferedChunk, ask_states
+from kvmesh.discovery.driver import Discovery
+from kvmesh.protocol.queries.calls import Call, ask_states
+from kvmesh.protocol.queries.migration import OfferedChunk
 
 PINNED_SHARE_MAX: Final = 0.5
 """The fraction of memory up to which pins are adopted, including this node's own pins."""

@@ -32,12 +32,7 @@ from kvmesh.agent.tiers.held_chunks import HeldChunks
 from kvmesh.config.settings import AgentSettings
 from kvmesh.keys.namespace import with_parents
 from kvmesh.protocol.arena import page_aligned
-from kvmesh.protocol.queries import (
-    AdoptAnswer,
-    AdoptQuery,
-    OfferedChunk,
-    SpillQuery,
-)
+from kvmesh.protocol.queries.migration import AdoptAnswer, AdoptQuery, OfferedChunk, SpillQuery
 
 
 class Adopter:

@@ -24,7 +24,7 @@ from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.store.store import Store
 from kvmesh.agent.tiers.held_chunks import HeldChunks
 from kvmesh.protocol.arena import page_aligned
-from kvmesh.protocol.queries import AdoptQuery
+from kvmesh.protocol.queries.migration import AdoptQuery
 
 WRITE_POLL_S: Final = 0.005
 MEMORY_SHARE_MAX: Final = 1 / 2

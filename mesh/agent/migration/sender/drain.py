@@ -44,10 +44,12 @@ from kvmesh.agent.tiers.held_chunks import HeldChunks
 from kvmesh.base.supervisor import supervised_task
 from kvmesh.base.turns import in_turns
 from kvmesh.base.units import MIB
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.discovery.membership import Member
 from kvmesh.node.zones import Zones
-from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, Call, cache_bytes_of
+from kvmesh.protocol.queries.calls import Call
+from kvmesh.protocol.queries.member_meta import cache_bytes_of
+from kvmesh.protocol.queries.migration import AdoptAnswer, AdoptQuery
 
 BATCH_S: Final = 30.0
 BATCHES_AT_ONCE: Final = 4

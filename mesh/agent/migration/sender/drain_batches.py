@@ -11,7 +11,7 @@ from kvmesh.agent.migration.offers import continues
 from kvmesh.agent.migration.sender.drain_plan import Strand
 from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.tiers.held_chunks import HeldChunks
-from kvmesh.protocol.queries import SECONDS_MAX, OfferedChunk
+from kvmesh.protocol.queries.migration import SECONDS_MAX, OfferedChunk
 
 
 @dataclass(slots=True, eq=False)

@@ -9,7 +9,7 @@ from typing import Any
 
 from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.tiers.held_chunks import HeldChunks
-from kvmesh.protocol.queries import ChunkState
+from kvmesh.protocol.queries.calls import ChunkState
 
 LOST = ""
 """The sentinel used instead of a peer's name for whatever no peer has taken."""

@@ -22,16 +22,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvmesh.base.throttle import Throttle
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.discovery.membership import Member
 from kvmesh.node.zones import Zones, are_apart
-from kvmesh.protocol.queries import (
-    SECONDS_MAX,
-    AdoptAnswer,
-    AdoptQuery,
-    Call,
-    ask_peer,
-)
+from kvmesh.protocol.queries.calls import Call, ask_peer
+from kvmesh.protocol.queries.migration import SECONDS_MAX, AdoptAnswer, AdoptQuery
 
 PROBE_S: Final = 1.0
 PROBE_PAUSE_S: Final = 0.25

@@ -17,7 +17,7 @@ from typing import Final
 
 from kvmesh.agent.store.chunk import Chunk
 from kvmesh.base.turns import in_turns
-from kvmesh.protocol.queries import SECONDS_MAX
+from kvmesh.protocol.queries.migration import SECONDS_MAX
 
 TOGETHER_S: Final = 10.0
 """The chains of one conversation were last used within this time."""

@@ -15,7 +15,7 @@ from kvmesh.agent.migration.offers import ANSWER_S, KEYS_AT_ONCE
 from kvmesh.agent.migration.sender.drain_ledger import DrainLedger
 from kvmesh.agent.migration.sender.drain_peers import HUNG_S, DrainPeers, Peer
 from kvmesh.base.turns import in_turns
-from kvmesh.protocol.queries import Call, ask_states
+from kvmesh.protocol.queries.calls import Call, ask_states
 
 SEARCHED_AT_ONCE: Final = 8192
 

@@ -19,9 +19,9 @@ from typing import Final
 from kvmesh.agent.migration.sender.drain import COPY_STALL_S, Drain
 from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.usage.engine_loads import EngineLoads
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.node.scoring.node_load import NodeLoad
-from kvmesh.protocol.queries import cache_bytes_of
+from kvmesh.protocol.queries.member_meta import cache_bytes_of
 
 WITHOUT_ENGINE_S: Final = 60.0
 """The copy begins after this long without an engine, and is repeated at most this often."""

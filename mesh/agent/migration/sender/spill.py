@@ -23,16 +23,11 @@ from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.store.spill import WINDOW_SHARE, Spill, SpillPlanner
 from kvmesh.agent.store.store import Store
 from kvmesh.agent.tiers.held_chunks import HeldChunks
-from kvmesh.discovery import Discovery
+from kvmesh.discovery.driver import Discovery
 from kvmesh.node.zones import Zones
-from kvmesh.protocol.queries import (
-    AdoptAnswer,
-    Call,
-    OfferedChunk,
-    SpillQuery,
-    ask_peer,
-    cache_bytes_of,
-)
+from kvmesh.protocol.queries.calls import Call, ask_peer
+from kvmesh.protocol.queries.member_meta import cache_bytes_of
+from kvmesh.protocol.queries.migration import AdoptAnswer, OfferedChunk, SpillQuery
 
 MEMBERS_FRESH_S: Final = 1.0
 SCAN_PAUSE_PER_CHUNK_S: Final = 4e-5

@@ -27,11 +27,11 @@ from kvmesh.cost.estimates import FetchRequest
 from kvmesh.cost.load_choice import choose_load
 from kvmesh.cost.load_policy import LoadPolicy
 from kvmesh.cost.price import PRICE_SHARE, PrefillCost
-from kvmesh.discovery import Member, Run
 from kvmesh.discovery.head import Head
-from kvmesh.discovery.membership import MemberState
+from kvmesh.discovery.journal.index import Run
+from kvmesh.discovery.membership import Member, MemberState
 from kvmesh.keys.namespace_set import AttentionWindow
-from kvmesh.protocol.queries import CALL_PREFIX
+from kvmesh.protocol.queries.calls import CALL_PREFIX
 from kvmesh.protocol.responses.agent_stats import OWN_DISK
 from kvmesh.transport.interface import Landing, Outcome
 from kvmesh.transport.read_iterator import iterated

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from kvmesh.agent.fetch.rates import PeerPath, Rates
 from kvmesh.agent.fetch.survey import PLAN_HOLDERS_MAX, Surveyor
 from kvmesh.cost.price import Stretch
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 
 KEYS = [bytes([number]) * 32 for number in range(20)]
 

@@ -15,7 +15,8 @@ from kvmesh.engines.purges import PurgeFollower
 from kvmesh.node.purges import coordinator, replication
 from kvmesh.node.purges.log import tombstone_of
 from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.protocol.queries import PurgeLogQuery, purge_log
+from kvmesh.protocol.queries import purge_log
+from kvmesh.protocol.queries.purge_log import PurgeLogQuery
 from kvmesh.transport.memory import MemoryTransport
 from tests.mesh.agent.tiers.purge_targets import SPACES, share
 from tests.mesh.agent.tiers.support import SPACE, Node, before_step, chain

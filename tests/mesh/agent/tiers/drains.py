@@ -13,7 +13,7 @@ import pytest
 
 from kvmesh.agent.migration.receiver import adoption
 from kvmesh.base.errors import ProtocolError
-from kvmesh.protocol.queries import SpillQuery
+from kvmesh.protocol.queries.migration import SpillQuery
 from tests.mesh.agent.tiers.support import SPACE, Node, chain, held_keys
 
 

@@ -20,7 +20,7 @@ import kvmesh
 from kvmesh.agent.disk.volume import Volume
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.node.purges.coordinator import Purges
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries import calls
 from tests.support import content
 from tests.support.agents import LocalAgents
 from tests.support.content import KIB, space_of
@@ -158,7 +158,7 @@ def before_step(step: str, name: str, work: Callable[[], object]) -> Iterator[No
 
 def purge_through(agents: LocalAgents, controller: Any, **selection: Any) -> dict[str, Any]:
     def ask(query):
-        return json.loads(agents.run(controller.handle(queries.CALL_PREFIX + queries.encode(query))))
+        return json.loads(agents.run(controller.handle(calls.CALL_PREFIX + calls.encode(query))))
 
     return ClusterClient.purge(SimpleNamespace(_ask=ask), **selection)
 

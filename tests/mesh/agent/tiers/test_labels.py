@@ -12,7 +12,7 @@ from kvmesh.agent.provenance import peer_labels
 from kvmesh.agent.store import awaited
 from kvmesh.keys.label_sets import PENDING, UNKNOWN, label_set, pack_labels, unpack_labels
 from kvmesh.keys.namespace import salted
-from kvmesh.protocol.queries import LabelsAnswer
+from kvmesh.protocol.queries.purges import LabelsAnswer
 from tests.mesh.agent.tiers.purge_targets import share
 from tests.mesh.agent.tiers.support import SPACE, Node, before_step, chain
 from tests.mesh.engines.vllm.pair import patient

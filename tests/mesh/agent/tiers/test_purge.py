@@ -18,10 +18,11 @@ from kvmesh.agent.provenance import facts as provenance
 from kvmesh.agent.purge import matching
 from kvmesh.agent.purge import purger as node_purge
 from kvmesh.base.errors import ProtocolError
-from kvmesh.discovery import Member
+from kvmesh.discovery.membership import Member
 from kvmesh.keys.namespace import salted, unsalted
 from kvmesh.node.purges.log import tombstone_of
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries import calls
+from kvmesh.protocol.queries.purges import PurgeQuery
 from tests.mesh.agent.tiers.purge_targets import SPACES, share
 from tests.mesh.agent.tiers.support import SPACE, Node, before_step, chain, held_up
 from tests.mesh.cli.fakes import Cli
@@ -247,7 +248,7 @@ def test_purge_command_previews_and_asks_for_confirmation(agents: LocalAgents, c
 def test_a_read_only_key_cannot_purge(agents: LocalAgents) -> None:
     node = Node(agents)
     node.put(chain(0))
-    request = queries.CALL_PREFIX + queries.encode(queries.PurgeQuery("job", "all", ""))
+    request = calls.CALL_PREFIX + calls.encode(PurgeQuery("job", "all", ""))
     with pytest.raises(ProtocolError, match="cluster key"):
         agents.run(node.agent.node.handle_reader(request))
     assert node.count(chain(0)) == 4

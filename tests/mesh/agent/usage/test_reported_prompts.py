@@ -7,7 +7,7 @@ from kvmesh.agent.usage.reported_prompts import ReportedPrompts
 from kvmesh.node.scoring.history import PromptHistories
 from kvmesh.node.scoring.turn_table import TurnTable
 from kvmesh.protocol.messages import PromptReport
-from kvmesh.protocol.queries import PromptKeysQuery
+from kvmesh.protocol.queries.prompts import PromptKeysQuery
 from kvmesh.transport.limits import KEY_BYTES
 
 CHUNKS = 100_000 // 256

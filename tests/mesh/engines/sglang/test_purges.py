@@ -14,8 +14,8 @@ from kvmesh.engines.sglang import labels, pool_storage, purges, ranks, reports
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.salt_marks import salt_mark
 from kvmesh.protocol.prompt_tags import PromptTag, with_tag
-from kvmesh.protocol.queries import LoadQuery
 from kvmesh.protocol.queries.purge_log import Tombstone, TombstonesAnswer, TombstonesQuery, new_id
+from kvmesh.protocol.queries.views import LoadQuery
 from tests.mesh.agent.tiers.support import Node
 from tests.mesh.engines.sglang.fixtures import attach, model
 from tests.mesh.engines.sglang.scheduler import Request, Scheduler

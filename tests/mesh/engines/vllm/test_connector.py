@@ -22,7 +22,7 @@ from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.engines.vllm.scheduler.lookup.arrivals import ARRIVALS_MAX
 from kvmesh.protocol.prompt_tags import PromptTag, with_tag
-from kvmesh.protocol.queries import PromptKeysQuery
+from kvmesh.protocol.queries.prompts import PromptKeysQuery
 from tests.mesh.engines.stalled_agents import no_answers
 from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
 from tests.mesh.engines.vllm.engine_core import EngineCore

@@ -19,7 +19,7 @@ import torch
 from kvmesh.agent.fetch.rates import PeerPath, Rates
 from kvmesh.cli.explain import predict
 from kvmesh.cli.flags.prompts import TokenizedPrompt
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import HeadSlice, SaveJob, WorkerCacheSpec
@@ -36,8 +36,8 @@ from kvmesh.node.scoring.node_selector import NodeSelector
 from kvmesh.node.scoring.prompt import InferenceRequest
 from kvmesh.node.scoring.route import prompt_maker
 from kvmesh.node.scoring.score import Candidate
-from kvmesh.protocol import queries
 from kvmesh.protocol.engine_report import EngineReport, LoadTerms
+from kvmesh.protocol.queries.views import LoadQuery
 from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
 
 __all__ = ["fake_mesh", "start"]
@@ -67,7 +67,7 @@ class Hosts:
         spaces = CacheSpaces(caches, model="m", revision="r", tenant="", chunk_tokens=256)
         mesh, whole = self.agents.mesh("a"), NamespaceSet(spaces.namespace_set().groups, is_local)
         mesh.tell_load(0, 1.0, serves=spaces.served(["m"]), namespaces=whole)
-        load = msgspec.json.decode(msgspec.json.encode(mesh._ask(queries.LoadQuery())), type=NodeLoad)
+        load = msgspec.json.decode(msgspec.json.encode(mesh._ask(LoadQuery())), type=NodeLoad)
         return prompt_maker(InferenceRequest("m", tokens=TOKENS), len(TOKENS))(load)
 
     def put(self, node, ranks, caches=CACHES, chunks=slice(None)):

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from kvmesh.discovery import Run
+from kvmesh.discovery.journal.index import Run
 from kvmesh.node.scoring.account import PROMPTS_SHARE, EngineAccount, SentRequest
 from kvmesh.node.scoring.active_sessions import PAUSE_S_MAX, SESSIONS_MAX
 from kvmesh.node.scoring.node_load import NodeLoad

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.node.scoring.account import EngineAccount
 from kvmesh.node.scoring.history import EngineId

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from kvmesh.cost.price import PrefillCost
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.node.scoring.account import EngineAccount
 from kvmesh.node.scoring.history import EngineId

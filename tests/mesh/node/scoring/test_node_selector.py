@@ -8,7 +8,9 @@ from random import Random
 import msgspec
 import pytest
 
-from kvmesh.discovery import ClusterMap, Journal, Run
+from kvmesh.discovery.journal.index import Run
+from kvmesh.discovery.journal.journal import Journal
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.node.scoring.account import EngineAccount, SentRequest
 from kvmesh.node.scoring.history import EngineId
 from kvmesh.node.scoring.node_load import NodeLoad

@@ -18,9 +18,10 @@ from kvmesh.node.scoring import loads
 from kvmesh.node.scoring.loads import AgentLoads
 from kvmesh.node.scoring.node_load import SERVED_KEPT_S, NodeLoad
 from kvmesh.node.scoring.parameters import DEFAULT
-from kvmesh.protocol import queries
 from kvmesh.protocol.arena import page_aligned
+from kvmesh.protocol.queries import calls
 from kvmesh.protocol.queries.table import Access
+from kvmesh.protocol.queries.views import KeysQuery, LastGetsQuery, LoadQuery, RouteQuery
 from kvmesh.protocol.responses.agent_stats import OWN_DISK
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, pair, put
@@ -158,7 +159,7 @@ def test_controller_reports_the_models_of_all_engines(agents: LocalAgents) -> No
     agents.mesh("a").tell_load(7, serves={"chat": SPACE})
     controller = agents.start_controller("c", join=("a",))
     agents.wait_for(lambda: controller.discovery.agents())
-    told = json.loads(agents.run(controller.queries.answer(queries.encode(queries.LoadQuery()), Access.MEMBER)()))
+    told = json.loads(agents.run(controller.queries.answer(calls.encode(LoadQuery()), Access.MEMBER)()))
     assert descriptions.namespace_from_json(told["serves"]["chat"].encode()) == SPACE
 
 
@@ -181,12 +182,12 @@ def test_prefill_rate_passed_to_get_appears_in_the_nodes_load_report(agents: Loc
 
 def test_read_only_node_can_query_routes(agents: LocalAgents) -> None:
     a = agents.start("a")
-    ask = queries.CALL_PREFIX + queries.encode(queries.RouteQuery(b"", 1, 16, 4096))
+    ask = calls.CALL_PREFIX + calls.encode(RouteQuery(b"", 1, 16, 4096))
     assert b'"node":"a"' in agents.run(a.node.handle_reader(ask))
-    for question in (queries.LastGetsQuery(1), queries.LoadQuery()):  # `kvmesh explain` sends both queries
-        agents.run(a.node.handle_reader(queries.CALL_PREFIX + queries.encode(question)))
+    for question in (LastGetsQuery(1), LoadQuery()):  # `kvmesh explain` sends both queries
+        agents.run(a.node.handle_reader(calls.CALL_PREFIX + calls.encode(question)))
     with pytest.raises(ProtocolError, match="read-only key"):
-        agents.run(a.node.handle_reader(queries.CALL_PREFIX + queries.encode(queries.KeysQuery("list"))))
+        agents.run(a.node.handle_reader(calls.CALL_PREFIX + calls.encode(KeysQuery("list"))))
 
 
 def test_route_and_tell_load_reject_invalid_arguments(agents: LocalAgents) -> None:

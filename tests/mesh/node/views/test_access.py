@@ -4,8 +4,9 @@ import msgspec
 import pytest
 
 from kvmesh.base.errors import CallerError, ProtocolError
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries import calls
 from kvmesh.protocol.queries.table import Access, QueryTable
+from kvmesh.protocol.queries.views import TopQuery
 from tests.support.queries import ALL_QUERIES
 
 READER, MEMBER, LOCAL = Access
@@ -44,9 +45,9 @@ def test_each_query_has_its_level(agents):
 
 def test_caller_gets_the_highest_handler_that_it_is_allowed_and_none_below():
     table = QueryTable("agent")
-    table.add(queries.TopQuery, MEMBER, lambda _: "member")
-    table.add(queries.TopQuery, LOCAL, lambda _: "local")
-    top = queries.encode(queries.TopQuery())
+    table.add(TopQuery, MEMBER, lambda _: "member")
+    table.add(TopQuery, LOCAL, lambda _: "local")
+    top = calls.encode(TopQuery())
 
     assert [table.answer(top, access) for access in (MEMBER, LOCAL)] == [b'"member"', b'"local"']
     with pytest.raises(ProtocolError, match="needs the cluster key"):

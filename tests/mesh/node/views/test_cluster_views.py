@@ -11,14 +11,15 @@ from typing import Any
 import pytest
 
 from kvmesh.base.errors import CallerError, ProtocolError
-from kvmesh.discovery import Identity, Member, MemberState
 from kvmesh.discovery.gossip.keys import KeysResult, NodeKeys
 from kvmesh.discovery.head import Head, node_id
-from kvmesh.discovery.membership import Conflict
+from kvmesh.discovery.membership import Conflict, Member, MemberState
+from kvmesh.discovery.messages import Identity
 from kvmesh.node.views.cluster_views import ClusterViews
 from kvmesh.node.views.node_commands import NodeCommands
-from kvmesh.protocol import queries
+from kvmesh.protocol.queries import calls
 from kvmesh.protocol.queries.table import Access, QueryTable
+from kvmesh.protocol.queries.views import KeysQuery
 from tests.support.agents import LocalAgents
 from tests.support.virtual_time import VirtualClock
 
@@ -140,7 +141,7 @@ def test_serf_agent_is_listed_without_kvmesh_fields():
 
 def test_cluster_key_query_is_answered_asynchronously():
     discovery = FakeDiscovery()
-    answer = answer_of(discovery, queries.encode(queries.KeysQuery("install", KEY)))
+    answer = answer_of(discovery, calls.encode(KeysQuery("install", KEY)))
     assert callable(answer)
     assert discovery.asked == []
     assert json.loads(asyncio.run(answer())) == DOCUMENT

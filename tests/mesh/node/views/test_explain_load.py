@@ -13,7 +13,8 @@ from kvmesh.keys.heads import PAGES
 from kvmesh.keys.namespace import Namespace, TensorSpec
 from kvmesh.keys.prompts import prompt_chain
 from kvmesh.protocol.engine_report import EngineReport, LoadTerms
-from kvmesh.protocol.queries import CALL_PREFIX, EXPLAINED_TOKENS_MAX, ExplainLoadQuery, encode
+from kvmesh.protocol.queries.calls import CALL_PREFIX, encode
+from kvmesh.protocol.queries.views import EXPLAINED_TOKENS_MAX, ExplainLoadQuery
 
 FIRST = Namespace("m", "r", "uint8", 1, 2, 8, "x", shard=(0, 2), tensors={PAGES: TensorSpec("uint8", (1, 1, 16, 256))})
 TOKENS = list(range(5 * 256))

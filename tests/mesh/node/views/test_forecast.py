@@ -7,9 +7,9 @@ from random import Random
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.journal import departures
 from kvmesh.discovery.journal.departures import DepartureLog
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.node.problems.forecast import forecast
 from kvmesh.node.views.misses import Miss
 from kvmesh.node.views.savings import TokenWindow

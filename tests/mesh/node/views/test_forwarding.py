@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from kvmesh.agent.fetch import directory
 from kvmesh.protocol.blobs import pack_keys
-from kvmesh.protocol.queries import LocateQuery
+from kvmesh.protocol.queries.views import LocateQuery
 from kvmesh.transport.memory import MemoryTransport
 from tests.mesh.agent.tiers.support import chain
 

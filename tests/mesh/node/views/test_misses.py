@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.journal.departures import DepartureLog
+from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.node.views.misses import MissReasons
 from kvmesh.protocol.reasons import Reason

@@ -223,7 +223,7 @@ def test_requests_of_the_map_get_explanatory_errors(client: Client, path: str, f
 def test_overview_omits_prefixes_that_no_node_holds() -> None:
     crowd = StubAgents(["n1"])
     crowd.hold(SPACES[0], [bytes([number]) * 32 for number in range(10)], {"n1": 10})
-    with mock.patch("kvmesh.discovery.ClusterMap.runs", return_value=[]):
+    with mock.patch("kvmesh.discovery.journal.map.ClusterMap.runs", return_value=[]):
         assert [row["prefixes"] for row in look(crowd)["namespaces"]] == [[]]
 
 

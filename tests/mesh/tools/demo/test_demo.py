@@ -20,7 +20,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-import kvmesh.tools.demo
+import kvmesh.tools.demo.main
 from kvmesh.tools.demo import document as texts
 from tests.mesh.engines.support import save_tiny_model
 from tests.support.waiting import wait_until
@@ -47,7 +47,7 @@ def nothing_left(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[No
 
 @pytest.mark.usefixtures("nothing_left")
 def test_demo_json_is_complete_and_reports_success(tiny: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert kvmesh.tools.demo.run(json=True, model=str(tiny)) == 0
+    assert kvmesh.tools.demo.main.run(json=True, model=str(tiny)) == 0
     figures = json.loads(capsys.readouterr().out)
     assert figures["model"] == "tiny-llama"
     assert figures["prompt_tokens"] > 1500
