@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import heapq
-from typing import Generic, TypeVar
 
 from kvmesh.discovery.events import NEVER
 
-OwnerT = TypeVar("OwnerT", str, int)
 
-
-class Alarms(Generic[OwnerT]):
+class Alarms[OwnerT: (str, int)]:
     """One deadline for each owner: a heap, in which outdated entries are skipped."""
 
     def __init__(self) -> None:

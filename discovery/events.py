@@ -93,7 +93,7 @@ class KeyOperationRequested(msgspec.Struct, frozen=True):
     key: bytes
 
 
-Event = (
+type Event = (
     Started
     | Stopping
     | TimerFired
@@ -156,4 +156,4 @@ class Notify(msgspec.Struct, frozen=True):
     event: object
 
 
-Action = SendCall | CallFollowedNode | Reply | Refuse | SetTimer | Notify | GossipAction
+type Action = SendCall | CallFollowedNode | Reply | Refuse | SetTimer | Notify | GossipAction

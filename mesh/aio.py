@@ -17,7 +17,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from kvmesh.base.limits import AGENT_HELLO_TIMEOUT_S, CLIENT_CONNECTIONS_MAX, GET_DEADLINE_DEFAULT_S, LEASE_S_DEFAULT
 from kvmesh.client import mesh as client
@@ -25,9 +25,6 @@ from kvmesh.client.arguments import check_terms
 from kvmesh.client.hit import Hit
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 async def connect(
@@ -47,11 +44,13 @@ async def connect(
     return AsyncMesh(mesh, threads)
 
 
-async def _run(threads: ThreadPoolExecutor, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def _run[**P, T](threads: ThreadPoolExecutor, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     return await asyncio.get_running_loop().run_in_executor(threads, functools.partial(call, *args, **kwargs))
 
 
-async def _run_to_end(threads: ThreadPoolExecutor, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def _run_to_end[**P, T](
+    threads: ThreadPoolExecutor, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+) -> T:
     """Like `_run`, but cancellation waits until the worker thread is done. For calls that use the caller's buffers."""
     work = threads.submit(call, *args, **kwargs)
     try:
@@ -63,7 +62,7 @@ async def _run_to_end(threads: ThreadPoolExecutor, call: Callable[P, T], *args: 
         raise
 
 
-def _as_coroutine(
+def _as_coroutine[**P, T](
     method: Callable[Concatenate[client.Mesh, P], T], *, to_end: bool = False
 ) -> Callable[Concatenate[AsyncMesh, P], Coroutine[Any, Any, T]]:
     """Wrap a `Mesh` method as a coroutine method of `AsyncMesh`, with the same signature and docstring.

@@ -6,14 +6,13 @@ pure and thread-safe.
 
 from __future__ import annotations
 
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from kvmesh.base.errors import ProtocolError
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION, MESSAGE_BYTES_MAX
 
-T = TypeVar("T")
 _VERSION: Final = bytes([MESH_PROTOCOL_VERSION])
 _encoder: Final = msgspec.msgpack.Encoder()
 
@@ -34,7 +33,7 @@ def with_version(data: bytes, version: bytes = _VERSION) -> bytes:
     return version + data[1:]
 
 
-class Decoder(Generic[T]):
+class Decoder[T]:
     """Decodes messages of `types`, a struct or a union of structs. `about` names their topic in error messages."""
 
     def __init__(self, types: Any, about: str) -> None:

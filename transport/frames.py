@@ -39,7 +39,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, TypeAlias, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 import numpy as np
@@ -70,14 +70,14 @@ SMALL_READ_BYTES_MAX: Final = 256 * KIB
 SMALL_READ_CHUNKS_MAX: Final = 16
 """A read of more chunks than this runs on a bulk thread instead of the event loop."""
 
-Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
-Size: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=CHUNK_BYTES_MAX)]
-Window: TypeAlias = Annotated[int, msgspec.Meta(ge=READ_WINDOW_BYTES_MIN, le=READ_WINDOW_BYTES_MAX)]
-Credit: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=READ_WINDOW_BYTES_MAX)]
-Index: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=CHAIN_CHUNKS_MAX)]
-Lease: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=SERVED_READ_LEASE_S_MAX)]
-Slices: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=SLICES_PER_READ_MAX)]
-State: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=3)]
+type Count = Annotated[int, msgspec.Meta(ge=0)]
+Size = Annotated[int, msgspec.Meta(ge=0, le=CHUNK_BYTES_MAX)]
+type Window = Annotated[int, msgspec.Meta(ge=READ_WINDOW_BYTES_MIN, le=READ_WINDOW_BYTES_MAX)]
+type Credit = Annotated[int, msgspec.Meta(ge=1, le=READ_WINDOW_BYTES_MAX)]
+type Index = Annotated[int, msgspec.Meta(ge=0, lt=CHAIN_CHUNKS_MAX)]
+type Lease = Annotated[float, msgspec.Meta(gt=0, le=SERVED_READ_LEASE_S_MAX)]
+type Slices = Annotated[int, msgspec.Meta(ge=0, le=SLICES_PER_READ_MAX)]
+type State = Annotated[int, msgspec.Meta(ge=0, le=3)]
 
 HELD: Final = 0
 NOT_HELD: Final = 1
@@ -173,9 +173,9 @@ class Bulk(Message, frozen=True, array_like=True, tag=7):
     items: Annotated[list[Item], msgspec.Meta(min_length=1, max_length=ITEMS_PER_MESSAGE_MAX)]
 
 
-ToHolder: TypeAlias = Call | ReadRequest | CreditGrant | Cancel | CorruptChunkReport
-ToCaller: TypeAlias = Answer | Refusal
-ToReader: TypeAlias = Bulk | Refusal
+ToHolder = Call | ReadRequest | CreditGrant | Cancel | CorruptChunkReport
+ToCaller = Answer | Refusal
+ToReader = Bulk | Refusal
 
 
 class _Envelope(msgspec.Struct, frozen=True, array_like=True):
@@ -197,7 +197,6 @@ _PAYLOAD_BYTES_MAX: Final[dict[type[Message], int]] = {
     ReadRequest: CHAIN_CHUNKS_MAX * (WANTED.size + SLICE_NUMBER.size) + SLICES_PER_READ_MAX * SLICE.size,
     CorruptChunkReport: KEY_BYTES,
 }
-M = TypeVar("M", bound=Message)
 
 
 def encode(message: Message) -> bytes:

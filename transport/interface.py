@@ -33,7 +33,7 @@ import asyncio
 import enum
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import msgspec
 
@@ -95,7 +95,7 @@ class BringingSource(ChunkSource, Protocol):
         the event loop."""
 
 
-CallHandler = Callable[[bytes], Awaitable[bytes]]
+type CallHandler = Callable[[bytes], Awaitable[bytes]]
 """Handles one call and returns the response. It may wait (a long poll). If it raises, the caller gets an error."""
 
 
@@ -164,9 +164,9 @@ class Landing(msgspec.Struct, frozen=True, gc=False):
     """XXH3-64 of what was read, from the holder; 0 if there is none."""
 
 
-OnLandings = Callable[[list[Landing]], None]
-OnReadEnded = Callable[[], None]
-CancelRead = Callable[[], None]
+type OnLandings = Callable[[list[Landing]], None]
+type OnReadEnded = Callable[[], None]
+type CancelRead = Callable[[], None]
 
 
 class Reading(Protocol):
@@ -182,7 +182,7 @@ class Reading(Protocol):
         """Cancel the rest of the read. When this returns, no buffer of the read is written again."""
 
 
-TransportStats: TypeAlias = Counters
+type TransportStats = Counters
 """The public name of `Counters`."""
 
 

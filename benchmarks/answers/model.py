@@ -23,7 +23,7 @@ HAS_BFLOAT16: Final = "bf16" in Path("/proc/cpuinfo").read_text()
 ARITHMETIC: Final = torch.bfloat16 if HAS_BFLOAT16 else torch.float32
 """Both sum in float32. A CPU without instructions for bfloat16 is several times faster with float32 operands."""
 
-Rounding = Callable[[Tensor], Tensor]
+type Rounding = Callable[[Tensor], Tensor]
 
 
 def unchanged(values: Tensor) -> Tensor:

@@ -55,7 +55,7 @@ SPACE = b"s" * 16
 SIZE = 1 << 20
 RAM = 2
 
-Chains = Sequence[Sequence[bytes]]
+type Chains = Sequence[Sequence[bytes]]
 
 
 @cache

@@ -19,7 +19,7 @@ from kvmesh.cli import main as kvmesh
 from kvmesh.cli.inputs.traces import read_trace
 from kvmesh.tools.replay.model import TracedRequest
 
-Result = dict[str, Any]
+type Result = dict[str, Any]
 """The output of ``kvmesh replay --json``."""
 
 COMMON_FLAGS: Final = "--json --seed 1 --model Llama-3.1-70B --prefill-halves-at 0"

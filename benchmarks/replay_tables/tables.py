@@ -12,7 +12,7 @@ from benchmarks.replay_tables.replays import Replays, Result
 from benchmarks.storage.eviction import SegmentedLruOrder
 from kvmesh.tools.replay.defaults import PREFILL_TOKENS_PER_S
 
-Rows = Iterator[list[str]]
+type Rows = Iterator[list[str]]
 
 AMPLE_MEMORY: Final = "--nodes 8 --capacity-chunks 3000"
 SHORT_MEMORY: Final = "--nodes 8 --capacity-chunks 1500"

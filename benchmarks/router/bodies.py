@@ -18,7 +18,7 @@ import tracemalloc
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
@@ -48,8 +48,6 @@ MANY: Final = CONTAINERS_MAX - 100
 LARGEST_BYTES: Final = 250 * MIB
 READ_BYTES: Final = BYTES_MAX - MIB
 DOCUMENT: Final = {"type": "text", "text": "No results.", "order": "any"}
-
-T = TypeVar("T")
 
 
 class Request(NamedTuple):
@@ -139,7 +137,7 @@ class Outside:
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` there."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 

@@ -23,7 +23,7 @@ SUBAGENT_SHARE = 0.43
 """Of the 98,827 requests of AgentX, by the card of the dataset ``semianalysisai/cc-traces-weka-062126``."""
 WINDOW_MS = 1000 * WINDOW_S
 
-Session = list[list[TracedRequest]]
+type Session = list[list[TracedRequest]]
 """The requests of the main agent, and then those of each sub-agent."""
 
 

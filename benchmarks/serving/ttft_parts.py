@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-Timeline = Mapping[str, float]
+type Timeline = Mapping[str, float]
 """The monotonic time at which one request reached each stage in its engine, such as "arrived" or "prefilled"."""
 
 PARTS: Final = ("router", "tokenize", "lookup", "step", "load", "prefill", "response")

@@ -45,8 +45,8 @@ LESS_IS_BETTER = (*TIME_UNITS, "bytes", "MiB", "tokens", "nats", "lost", "% time
 COLUMNS = 100
 """The width of the results table in characters, if stdout is not a terminal."""
 
-Call = Callable[[], object]
-Section = Callable[[int], "list[Figure]"]
+type Call = Callable[[], object]
+type Section = Callable[[int], "list[Figure]"]
 
 
 class Skip(Exception):  # noqa: N818 - a skip is not an error

@@ -21,7 +21,7 @@ TOTAL = 256 * MIB
 CHUNK = 4 * MIB
 """The chunk size in bytes: the KV cache of 256 tokens of a small production model. Larger models reach 32 MiB."""
 SHM = "shm"
-Baseline = Callable[[int, int], AbstractContextManager[Call]]
+type Baseline = Callable[[int, int], AbstractContextManager[Call]]
 
 
 def tcp(rounds: int, total: int = TOTAL) -> list[Figure]:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Self
 from kvmesh.base.ranking import Ranking
 from kvmesh.discovery.packing import TIERS
 
-Counts = tuple[int, ...]
+type Counts = tuple[int, ...]
 """A flat tuple of (chunks, bytes) overall, followed by (chunks, bytes) for each tier. It is a plain tuple so that the
 garbage collector does not track it."""
 NO_COUNTS: Final[Counts] = (0, 0) * (1 + len(TIERS))

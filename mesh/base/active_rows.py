@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Container
-from typing import Final, Generic, TypeVar
-
-RowT = TypeVar("RowT")
+from typing import Final
 
 IDLE_S: Final = 86_400.0
 """A row ends after this long without use."""
@@ -14,7 +12,7 @@ REPLACEABLE_S: Final = 3600.0
 """After this long without use, a row makes way for a name that has none."""
 
 
-class ActiveRows(Generic[RowT]):
+class ActiveRows[RowT]:
     """At most `rows_max` rows by name, and the row `others` for all further names.
 
     Counts never move between rows, so a counter only grows until its series ends.

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TypeVar
-
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
 
 
-class BoundedDict(OrderedDict[KeyT, ValueT]):
+class BoundedDict[KeyT, ValueT](OrderedDict[KeyT, ValueT]):
     """Keeps the `size_max` most recently put entries. Only `put` enforces the limit."""
 
     def __init__(self, size_max: int) -> None:

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import heapq
 from itertools import islice
-from typing import Generic, TypeVar
-
-NameT = TypeVar("NameT")
 
 
-class Ranking(Generic[NameT]):
+class Ranking[NameT]:
     """Groups names by size. Sizes are sums of a few chunk sizes, so there are far fewer groups than names."""
 
     def __init__(self) -> None:

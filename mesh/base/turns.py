@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def in_turns(items: Sequence[T], size: int) -> AsyncIterator[Sequence[T]]:
+async def in_turns[T](items: Sequence[T], size: int) -> AsyncIterator[Sequence[T]]:
     """Yield `items` in slices of `size`, and let the event loop run between them."""
     for start in range(0, len(items), size):
         if start:

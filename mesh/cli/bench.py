@@ -163,7 +163,7 @@ def _print_rows(rows: list[dict[str, Any]], rates: list[float], rtt_ms: float, c
     print_line("Shortest prefix (tokens) for which fetching beats prefill, by prefill throughput")
     print_line(f"(chunks of {chunk_tokens} tokens, {rtt_ms:g} ms of latency per fetch)")
 
-    columns = [Column("link", number=True), Column("delivers", number=True)]
+    columns: list[Column[Any]] = [Column("link", number=True), Column("delivers", number=True)]
     for rate in rates:
         unit = " tokens/s" if rate == rates[0] else ""
         columns.append(Column(f"{rate:,.0f}{unit}", number=True))

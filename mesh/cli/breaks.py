@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -33,7 +33,7 @@ from kvmesh.protocol.responses.top import RoutingQuality
 if TYPE_CHECKING:
     from kvmesh.prompts.breaks.detector import Break
 
-COLUMNS = (
+COLUMNS: tuple[Column[Any], ...] = (
     Column("model", lambda row: row.get("model", ""), name=True),
     Column("cause", lambda row: row["cause"]),
     Column("requests", lambda row: human_count(row["requests"]), number=True),

@@ -254,7 +254,7 @@ def _key_from_stdin(operation: str) -> bytes:
 
 
 def _show_keys(document: Mapping[str, Any]) -> None:
-    columns = (
+    columns: tuple[Column[Any], ...] = (
         Column("key", lambda key: key["fingerprint"]),
         Column("nodes", lambda key: human_count(key["nodes"]), number=True),
         Column("primary on", lambda key: human_count(key["primary_nodes"]), number=True),

@@ -7,7 +7,7 @@ import os
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -197,7 +197,7 @@ def _speed(peer: str, agent: Path | None) -> list[Finding]:
 
 
 def _print_findings(findings: list[Finding]) -> None:
-    columns = (Column("check"), Column("status"), Column("finding", prose=True))
+    columns: tuple[Column[Any], ...] = (Column("check"), Column("status"), Column("finding", prose=True))
     print_table(columns, [[finding.name, finding.status, finding.what] for finding in findings])
 
     advice = list(dict.fromkeys((finding.name, finding.advice) for finding in findings if finding.advice))

@@ -26,7 +26,7 @@ from kvmesh.cli.output.printing import (
     printable,
 )
 
-COLUMNS = (
+COLUMNS: tuple[Column[Any], ...] = (
     Column("node", lambda node: node["name"], name=True),
     Column("chunks", lambda node: human_count(node["chunks"]), number=True),
     Column("bytes", lambda node: human_bytes(node["bytes"]), number=True),

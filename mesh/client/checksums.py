@@ -11,7 +11,7 @@ import math
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Final, TypeVar
+from typing import Final
 
 from kvmesh.base.units import MIB
 from kvmesh.transport.checksum import checksum
@@ -28,8 +28,6 @@ PUT_GROUP_BYTES: Final = 32 * MIB
 AHEAD_BYTES_PER_THREAD: Final = 64 * MIB
 """How far a hit is verified ahead of its use. The checksums of another load may have to queue behind that much."""
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 _COMPILED: Final[Callable[[Sequence[memoryview]], list[int]] | None] = compiled_function("checksums")
 
@@ -79,7 +77,7 @@ def start_put_checksums(buffers: Sequence[memoryview], *, is_last: bool) -> list
     return _submitted(groups[:-1]) + _computed(groups[-1])
 
 
-def run_in_groups(
+def run_in_groups[Item, Result](
     work: Callable[[Sequence[Item]], list[Result]], items: Sequence[Item], item_bytes: int
 ) -> list[Result]:
     """Return `work(items)`, divided among the checksum threads. No part of it runs after this returns or raises."""
@@ -106,7 +104,7 @@ def run_in_groups(
             future.exception()  # waits for its end
 
 
-def _groups(items: Sequence[Item], item_bytes: int) -> list[Sequence[Item]]:
+def _groups[Item](items: Sequence[Item], item_bytes: int) -> list[Sequence[Item]]:
     """Divide `items` evenly among the threads, within the limits of a group's size."""
     even_count = math.ceil(len(items) / CHECKSUM_THREADS)
     count_min = math.ceil(CHECKSUM_THREAD_BYTES_MIN / item_bytes)

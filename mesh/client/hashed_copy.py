@@ -20,7 +20,7 @@ from kvmesh.client.checksums import run_in_groups
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.hashed_buffer import STEP_BYTES, compiled_function
 
-Spans = Sequence[tuple[int, int, int]]
+type Spans = Sequence[tuple[int, int, int]]
 """The bytes of one chunk, in order: (source address, target address, bytes) of each range."""
 NO_TARGET: Final = 0
 """The target address of a range that is only hashed."""

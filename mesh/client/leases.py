@@ -44,7 +44,7 @@ class Renewable(Protocol):
         """Set the expiry of the leases, on this process's monotonic clock. 0: they have expired."""
 
 
-Exchange = Callable[[list[tuple[int, int]]], tuple[int, list[bool]] | None]
+type Exchange = Callable[[list[tuple[int, int]]], tuple[int, list[bool]] | None]
 """A function that asks the agent to renew the leases of the given (session id, get id) pairs. It returns the agent's
 epoch and, for each pair, whether the leases are still valid; or None if the agent did not respond."""
 

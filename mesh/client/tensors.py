@@ -23,10 +23,10 @@ from kvmesh.keys.namespace import Namespace, TensorSpec
 from kvmesh.keys.parts import Part
 from kvmesh.protocol.arena import Arena
 
-Views = torch.Tensor | dict[str, torch.Tensor]
+type Views = torch.Tensor | dict[str, torch.Tensor]
 """A chunk for an engine: one tensor, or several by name."""
-Fill = Callable[[Any], None]
-Value = torch.Tensor | Mapping[str, torch.Tensor] | Fill
+type Fill = Callable[[Any], None]
+type Value = torch.Tensor | Mapping[str, torch.Tensor] | Fill
 """The value of one chunk in a put: its tensor, its tensors by name, or a function that fills the views that it gets."""
 
 

@@ -14,7 +14,7 @@ import logging
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from ipaddress import ip_address
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import psutil  # type: ignore[import-untyped]
 
@@ -26,7 +26,6 @@ _OUTSIDE: Final = ((socket.AF_INET6, ("2001:db8::1", 9)), (socket.AF_INET, ("192
 ADDRESS_CHECK_INTERVAL_S: Final = 1.0
 """How often a node checks whether its host still has the advertised address. A check takes about 0.1 ms."""
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +35,7 @@ def is_movable(settings: NodeSettings, flag: str) -> bool:
     return isinstance(settings, RouterSettings) and flag in settings.movable_ports
 
 
-async def open_port(settings: NodeSettings, flag: str, port: int, open_at: Callable[[int], Awaitable[T]]) -> T:
+async def open_port[T](settings: NodeSettings, flag: str, port: int, open_at: Callable[[int], Awaitable[T]]) -> T:
     """Listen on `port`, or on a free one if that is in use and movable. Raises `SettingsError`."""
     try:
         return await open_at(port)

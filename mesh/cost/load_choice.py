@@ -21,7 +21,7 @@ _STOP_S: Final = 1.0
 _STOP_S_PER_TOKEN: Final = 0.25 / 1024
 """The default of SGLang's ``prefetch_timeout_per_ki_token``, for one token."""
 
-ChainLookup = Callable[[int, int, float, float | None], tuple[int, Sequence[float]]]
+type ChainLookup = Callable[[int, int, float, float | None], tuple[int, Sequence[float]]]
 """Takes the index of a chain, how many of its chunks are wanted, a deadline and a prefill throughput. Returns the
 length of the prefix that a get would return, and each chunk's fetch time."""
 

@@ -11,7 +11,7 @@ import os
 from collections.abc import Mapping
 from typing import Final
 
-Defaults = Mapping[str, str]
+type Defaults = Mapping[str, str]
 """The default of each variable, by its name. Switches are "0" or "1"."""
 
 SGLANG_INDEXER: Final[Defaults] = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-Kinds = dict[str, type | tuple[type, ...]]
+type Kinds = dict[str, type | tuple[type, ...]]
 """The allowed type or types of each setting, by its name."""
 COMMON: Kinds = {"socket": str, "model": str, "revision": str, "tenant": str, "deadline_s": (int, float)}
 

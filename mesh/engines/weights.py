@@ -17,7 +17,7 @@ import time
 import uuid
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, BinaryIO, Generic, TypeVar
+from typing import Any, BinaryIO
 
 import xxhash
 
@@ -26,8 +26,6 @@ from kvmesh.base.file_status import exists, is_file, matching
 from kvmesh.engines.digest_cache import cached_digest
 from kvmesh.engines.loaded_files import FilesChangedError
 from kvmesh.engines.notices import Notices
-
-T = TypeVar("T")
 
 WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 """The suffixes of weight files."""
@@ -60,7 +58,7 @@ _NOT_CONTENT = frozenset(
 may cost cache hits, but never correctness."""
 
 
-class RevisionReader(Generic[T]):
+class RevisionReader[T]:
     """Identifies an engine's weights in a background thread. Until that is done, `value` is None."""
 
     def __init__(self, read: T | Callable[[], T], unnamed: Callable[[str], T], notices: Notices, config: str) -> None:

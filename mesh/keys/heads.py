@@ -23,7 +23,7 @@ from kvmesh.keys.namespace import Namespace, TensorSpec
 PAGES: Final = "pages"
 """The name of the one tensor in each of vLLM's chunks: the bytes ``[heads, layers, blocks, bytes]``."""
 
-Heads = tuple[int, int]
+type Heads = tuple[int, int]
 """A range of KV heads: the first, and the end."""
 
 

@@ -14,11 +14,11 @@ import functools
 import hashlib
 import struct
 from collections.abc import Iterator
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvmesh.keys.salt_marks import MARK_BITS
 
-LabelSet: TypeAlias = int
+type LabelSet = int
 LABEL_SET_BYTES: Final = 104
 UNKNOWN: Final = 1
 """Flag bit: the chunk may have further labels, because it passed through a kvmesh release that does not store them."""

@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 
     from kvmesh.transport.interface import Slice
 
-    Tokens = Sequence[int] | np.ndarray[Any, Any] | torch.Tensor
+    type Tokens = Sequence[int] | np.ndarray[Any, Any] | torch.Tensor
 
 TENSORS_PER_CHUNK_MAX: Final = 1024
 NAMESPACE_BYTES_MAX: Final = 64 * KIB

@@ -25,7 +25,7 @@ from kvmesh.base.errors import NamespaceError
 from kvmesh.keys.tensor_spec import TensorSpec
 from kvmesh.transport.interface import Slice
 
-Range = Sequence[SupportsIndex]
+type Range = Sequence[SupportsIndex]
 """A half-open range: (first, end), excluding `end`."""
 
 

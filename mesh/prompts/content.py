@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-Message = dict[str, Any]
+type Message = dict[str, Any]
 
 CHARS_PER_TOKEN: Final = 4
 MEDIA_TOKENS: Final = 1000

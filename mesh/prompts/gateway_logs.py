@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 
 from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, PATHS, RESPONSES
 
-Request = dict[str, Any]
-Gap = Literal["no_body", "redacted", "no_tools", "no_system", "no_settings"]
+type Request = dict[str, Any]
+type Gap = Literal["no_body", "redacted", "no_tools", "no_system", "no_settings"]
 """What a log omits from a request, respectively: the whole body, its texts, its tools, its system prompt, or its salt
 and template arguments."""
 

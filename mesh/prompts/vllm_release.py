@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-Release = tuple[int, int]
+type Release = tuple[int, int]
 """A major and a minor version."""
 
 VERSION: Final = "/version"

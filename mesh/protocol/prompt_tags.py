@@ -28,7 +28,7 @@ CHAINS_BYTES_MAX: Final = 5 << 19
 _MARK: Final = "-kvmesh-"
 _SUFFIX: Final = re.compile(rf"(?:[0-9a-f]{{{2 * TAG_BYTES}}}){{0,2}}")
 
-TagBytes = Annotated[bytes, msgspec.Meta(max_length=TAG_BYTES)]
+type TagBytes = Annotated[bytes, msgspec.Meta(max_length=TAG_BYTES)]
 
 
 class PromptTag(NamedTuple):

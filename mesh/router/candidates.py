@@ -17,7 +17,7 @@ from kvmesh.node.scoring.shortlist import Shortlist
 from kvmesh.router.engines.engine import Engine
 from kvmesh.router.engines.pool import EnginePool
 
-PromptFor = Callable[[NodeLoad], ChunkedPrompt]
+type PromptFor = Callable[[NodeLoad], ChunkedPrompt]
 """Gives a request's prompt in the namespace of an engine."""
 
 

@@ -37,12 +37,12 @@ _PREFILL_CACHED: Final = "remote_prefill_cached_tokens"
 """A field that vLLM adds to ``kv_transfer_params`` in a prefill response (``vllm/v1/core/sched/scheduler.py``)."""
 _INVALID: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
-Begun = tuple[aiohttp.ClientResponse, bytes]
+type Begun = tuple[aiohttp.ClientResponse, bytes]
 """A response that has begun, and its first bytes."""
-Send = Callable[[bytes], Awaitable[Begun]]
-SignalFailure = Callable[[str, str], None]
+type Send = Callable[[bytes], Awaitable[Begun]]
+type SignalFailure = Callable[[str, str], None]
 """Signals to a node that the prefill of a handover, given by its id, has failed."""
-Fields = dict[str, Any]
+type Fields = dict[str, Any]
 """A request's top-level fields. The values stay raw JSON, so that they reach the engine unchanged."""
 
 log = logging.getLogger(__name__)

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from kvmesh.discovery.events import GossipAction, GossipEvent
 from kvmesh.discovery.gossip.network.network import GossipNetwork
@@ -17,7 +16,6 @@ from kvmesh.discovery.gossip.wire.messages import VERSIONS, Endpoint, NodeState,
 from tests.support.lan import Lan
 from tests.support.waiting import wait_until_async
 
-E = TypeVar("E")
 WAIT_S = 10.0
 """The timeout when waiting for a network event. Generous, to allow for a busy machine."""
 
@@ -51,10 +49,10 @@ class RecordingNetwork:
     def do(self, action: GossipAction) -> None:
         self.network.perform(action)
 
-    def told(self, kind: type[E]) -> list[E]:
+    def told[E](self, kind: type[E]) -> list[E]:
         return [event for event in self.events if isinstance(event, kind)]
 
-    async def hears(self, kind: type[E], count: int = 1) -> list[E]:
+    async def hears[E](self, kind: type[E], count: int = 1) -> list[E]:
         """Wait for `count` events of type `kind`, assert that there are no more, and return them."""
         await wait_until_async(lambda: len(self.told(kind)) >= count, WAIT_S, f"{count} {kind.__name__} came")
         assert len(self.told(kind)) == count

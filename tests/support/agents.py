@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from kvmesh.agent.agent import Agent, open_agent
 from kvmesh.agent.prefault import prefault
@@ -23,7 +23,6 @@ from kvmesh.transport.memory import MemoryNetwork
 from tests.support.virtual_time import VirtualClock
 from tests.support.waiting import wait_until_async
 
-T = TypeVar("T")
 MIB = 1 << 20
 
 
@@ -47,12 +46,12 @@ class LocalAgents:
         """The agents and controllers that were started, by name."""
         self._meshes: list[Mesh] = []
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine `work` on the agents' background event loop, and return its result."""
         future: Future[T] = asyncio.run_coroutine_threadsafe(work, self._loop)
         return future.result(timeout=20)
 
-    def do(self, work: Callable[[], T]) -> T:
+    def do[T](self, work: Callable[[], T]) -> T:
         """Call `work()` on the agents' background event loop, and return its result."""
 
         async def call() -> T:
@@ -110,7 +109,7 @@ class LocalAgents:
 
         return open_transport
 
-    def _enter(self, name: str, process: AbstractAsyncContextManager[T]) -> T:
+    def _enter[T](self, name: str, process: AbstractAsyncContextManager[T]) -> T:
         async def enter() -> T:
             stack = AsyncExitStack()
             entered = await stack.enter_async_context(process)

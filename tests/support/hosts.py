@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from tests.support.cluster import Cluster, Process, kvmesh
 
@@ -26,10 +26,7 @@ class Hosts(Protocol):
     def prefix(self, host: int) -> list[str]: ...
 
 
-NetworkT = TypeVar("NetworkT", bound=Hosts)
-
-
-class HostCluster(Cluster, Generic[NetworkT]):
+class HostCluster[NetworkT: Hosts](Cluster):
     """A `Cluster` whose agents run on separate hosts. An agent keeps its state folder if restarted on another host."""
 
     def __init__(self, folder: Path, network: NetworkT) -> None:

@@ -9,14 +9,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.005
 
 
-def wait_until(condition: Callable[[], T], timeout_s: float, what: str, *, every_s: float = POLL_INTERVAL_S) -> T:
+def wait_until[T](condition: Callable[[], T], timeout_s: float, what: str, *, every_s: float = POLL_INTERVAL_S) -> T:
     """Poll until `condition()` is truthy, and return its value. After `timeout_s`, raise an `AssertionError` that
     quotes `what`, the description of the condition."""
     deadline = time.perf_counter() + timeout_s
@@ -27,7 +24,7 @@ def wait_until(condition: Callable[[], T], timeout_s: float, what: str, *, every
     return value
 
 
-async def wait_until_async(condition: Callable[[], T | Awaitable[T]], timeout_s: float, what: str) -> T:
+async def wait_until_async[T](condition: Callable[[], T | Awaitable[T]], timeout_s: float, what: str) -> T:
     """Poll until `condition()` is truthy, like `wait_until` but without blocking the event loop. `condition` may be a
     coroutine function."""
     deadline = time.perf_counter() + timeout_s

@@ -33,7 +33,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from importlib import metadata, util
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -152,8 +152,8 @@ class ChildFailed(msgspec.Struct, frozen=True, tag=10, array_like=True):
     error: str
 
 
-ToChild: TypeAlias = ConnectPeer | QueueRuns | StopTransfer | ForgetPeer
-FromChild: TypeAlias = ChildReady | ChildFailed | PeerConnected | PeerProgressed | PeerUnreachable | TransferEnded
+ToChild = ConnectPeer | QueueRuns | StopTransfer | ForgetPeer
+FromChild = ChildReady | ChildFailed | PeerConnected | PeerProgressed | PeerUnreachable | TransferEnded
 
 
 def installed() -> tuple[str, str] | None:

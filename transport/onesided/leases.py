@@ -41,9 +41,9 @@ RELEASE_TIMEOUT_S: Final = 1.0
 """The timeout of the call that releases leases. If it fails, they expire."""
 
 
-WantedEntry = tuple[bytes, int, Slice | None]
+type WantedEntry = tuple[bytes, int, Slice | None]
 """A requested chunk: (key, expected size of the whole chunk, requested slice or None for the whole chunk)."""
-HolderCall = Callable[[bytes, float], Awaitable[bytes]]
+type HolderCall = Callable[[bytes, float], Awaitable[bytes]]
 """A function that makes an RPC to a holder: it takes the request and a timeout in seconds, and returns the response."""
 
 

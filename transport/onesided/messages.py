@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -53,11 +53,11 @@ OFFERS_PER_PEER_MAX: Final = 8
 CALL_PREFIX: Final = b"T"
 ITEM: Final = struct.Struct("<BQQ")
 
-Instance: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=INSTANCE_BYTES, max_length=INSTANCE_BYTES)]
-Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-Lease: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=LEASE_S_MAX)]
-Name: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=16)]
-Offer: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=OFFER_BYTES_MAX)]
+type Instance = Annotated[bytes, msgspec.Meta(min_length=INSTANCE_BYTES, max_length=INSTANCE_BYTES)]
+Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+type Lease = Annotated[float, msgspec.Meta(gt=0, le=LEASE_S_MAX)]
+Name = Annotated[str, msgspec.Meta(min_length=1, max_length=16)]
+type Offer = Annotated[bytes, msgspec.Meta(max_length=OFFER_BYTES_MAX)]
 
 
 class OfferRequest(WireMessage, frozen=True, tag=1):
@@ -136,9 +136,8 @@ class Batch(NamedTuple):
     wanted: WantedList
 
 
-Request: TypeAlias = OfferRequest | LeaseRequest | RenewRequest | ReleaseRequest
-Answer: TypeAlias = Offers | LeaseReply | Acknowledgement
-A = TypeVar("A", Offers, LeaseReply, Acknowledgement)
+Request = OfferRequest | LeaseRequest | RenewRequest | ReleaseRequest
+Answer = Offers | LeaseReply | Acknowledgement
 _requests = Decoder[Request](Request, "lease")
 _answers = Decoder[Answer](Answer, "lease")
 
@@ -153,7 +152,7 @@ def decode_request(data: bytes) -> Request:
     return _requests.decode(memoryview(data)[len(CALL_PREFIX) :])
 
 
-def decode_answer(kind: type[A], data: bytes) -> A:
+def decode_answer[A: (Offers, LeaseReply, Acknowledgement)](kind: type[A], data: bytes) -> A:
     """Decode a response, which must be of type `kind`. Raises `ProtocolError`."""
     answer = _answers.decode(data)
     if not isinstance(answer, kind):

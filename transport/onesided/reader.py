@@ -76,7 +76,7 @@ RUN_BYTES_MIN: Final = 4 * KIB
 one-sided copy costs the reader a few microseconds."""
 
 
-Indexed = tuple[int, Want]
+type Indexed = tuple[int, Want]
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,7 @@ import struct
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from pathlib import Path
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -81,7 +81,6 @@ class Welcome(_Message, frozen=True, tag=3):
     arena_bytes: Number
 
 
-M = TypeVar("M", bound=_Message)
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -317,7 +316,7 @@ async def _readable(connection: socket.socket) -> None:
         loop.remove_reader(connection)
 
 
-def _decode(kind: type[M], data: bytes) -> M:
+def _decode[M: _Message](kind: type[M], data: bytes) -> M:
     try:
         message = msgspec.msgpack.decode(data, type=kind)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:

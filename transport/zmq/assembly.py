@@ -24,7 +24,7 @@ from kvmesh.transport.frames import HELD, OUTCOMES, FrameError, Item
 from kvmesh.transport.hashed_buffer import HashedBuffer, hashed_buffer
 from kvmesh.transport.interface import Landing, Outcome, Want
 
-Fill = Callable[[HashedBuffer, memoryview], int]
+type Fill = Callable[[HashedBuffer, memoryview], int]
 """A function that receives the next bytes of a hashed buffer into the given view, at most as many as fit, and returns
 the byte count."""
 

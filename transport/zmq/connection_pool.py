@@ -20,7 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvmesh.base.errors import UnreachableError
 from kvmesh.transport.hashed_buffer import HashedBuffer
@@ -49,11 +49,10 @@ OPTIONS: Final = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
     (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * SERVED_READ_IDLE_S)),
 )
-R = TypeVar("R")
 
 
 @dataclass(slots=True, eq=False)
-class PeerConnection(Generic[R]):
+class PeerConnection[R]:
     """One connection, and the reads on it by id."""
 
     address: str
@@ -135,7 +134,7 @@ class PeerConnection(Generic[R]):
         return min(due_s, self.used_s + LINK_IDLE_S)
 
 
-class ConnectionPool(Generic[R]):
+class ConnectionPool[R]:
     """The outgoing connections of one thread, with an epoll to wait for their events."""
 
     def __init__(

@@ -18,7 +18,7 @@ NAMES_AT_ONCE_MAX: Final = 8
 """The most concurrent DNS lookups."""
 
 
-SocketAddress = tuple[socket.AddressFamily, Any]
+type SocketAddress = tuple[socket.AddressFamily, Any]
 """An address family, and an address of it for `socket.connect`."""
 
 

@@ -14,14 +14,14 @@ import time
 from collections.abc import Callable
 
 from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S, QUIET_HEARTBEAT_TIMEOUT_S
-from kvmesh.transport.zmq.connection_pool import CONNECTIONS_PER_PEER_MAX, ConnectionPool, PeerConnection, R
+from kvmesh.transport.zmq.connection_pool import CONNECTIONS_PER_PEER_MAX, ConnectionPool, PeerConnection
 from kvmesh.transport.zmq.host_resolver import HostResolver
 from kvmesh.transport.zmq.zmtp import ZmtpConnection
 
 log = logging.getLogger(__name__)
 
 
-class LoopConnectionPool(ConnectionPool[R]):
+class LoopConnectionPool[R](ConnectionPool[R]):
     """A `ConnectionPool` that is driven by the event loop instead of its own thread."""
 
     def __init__(

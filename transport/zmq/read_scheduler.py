@@ -65,7 +65,7 @@ about 30 us."""
 PUMP_S: Final = 0.001
 """The longest time to spend sending before yielding to the event loop. `TURNS_AT_ONCE` alone is not enough, because a
 message with parts of chunks takes longer than a zero-copy one."""
-Send = Callable[[bytes, Sequence[Buffer], int, int], None]
+type Send = Callable[[bytes, Sequence[Buffer], int, int], None]
 
 
 @dataclass(slots=True, eq=False)

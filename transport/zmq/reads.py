@@ -78,7 +78,7 @@ gets, reports took 5 % of the total time."""
 GRANT_S_MAX: Final = 5.0
 """A reader grants credit at least this often. Normally it does so when half the window is used, but on a slow link
 that can take so long that the holder would end the read as idle."""
-Notify = Callable[[Iterable[Callable[[], None]]], None]
+type Notify = Callable[[Iterable[Callable[[], None]]], None]
 """A function that schedules the given callbacks on the event loop, in order."""
 
 

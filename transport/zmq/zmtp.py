@@ -51,7 +51,7 @@ UNSENT_BYTES_MAX: Final = 8 * MIB
 """The limit of one connection's send queue, enough for several lists of wanted chunks. Further reads are refused."""
 
 
-Buffer = bytes | bytearray | memoryview
+type Buffer = bytes | bytearray | memoryview
 
 MORE: Final = 1
 LONG: Final = 2

@@ -21,7 +21,7 @@ from benchmarks.support.figures import Figure, Skip, main
 from benchmarks.support.gil_meter import GilMeter
 from benchmarks.support.package_path import LINKS
 
-Samples = dict[str, list[dict[str, float]]]
+type Samples = dict[str, list[dict[str, float]]]
 """The samples of one connector, by workload."""
 
 ROOT = Path(__file__).parents[3]

@@ -18,7 +18,7 @@ import numpy as np
 
 from benchmarks.engines.cost.engine import MeteredEngine, metered_engine
 
-Sample = tuple[str, dict[str, float]]
+type Sample = tuple[str, dict[str, float]]
 
 RUNNING = 256
 SAMPLE_STEPS = 16

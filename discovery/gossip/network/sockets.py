@@ -32,9 +32,9 @@ RECEIVE_BUFFER_BYTES: Final = 4 * MIB
 
 
 _WOULD_BLOCK = (BlockingIOError, InterruptedError)
-OnPacket = Callable[[bytes, Endpoint], None]
-OnStream = Callable[["StreamConnection", Endpoint], None]
-OnError = Callable[[OSError], None]
+type OnPacket = Callable[[bytes, Endpoint], None]
+type OnStream = Callable[["StreamConnection", Endpoint], None]
+type OnError = Callable[[OSError], None]
 
 
 class SocketCarrier:

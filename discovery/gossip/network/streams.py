@@ -55,7 +55,7 @@ STREAM_LINGER_S: Final = 0.5
 """How long a refused stream stays open, so that the peer can read the error."""
 
 
-Connect = Callable[[Endpoint], Awaitable[StreamConnection]]
+type Connect = Callable[[Endpoint], Awaitable[StreamConnection]]
 
 
 class Streams:

@@ -11,7 +11,7 @@ nil for empty bytes, and no source fields if they are empty. Decoding accepts an
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvmesh.base.units import KIB
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
@@ -53,9 +53,6 @@ from kvmesh.transport.limits import REFUSAL_CHARS_MAX
 
 ACK_PAYLOAD_BYTES_MAX: Final = 1 * KIB
 """The limit on an ack's application payload. Serf's network coordinates take about 150 bytes."""
-
-
-M = TypeVar("M", bound="Message | PushedNode")
 
 
 class Field(NamedTuple):
@@ -147,6 +144,6 @@ def pack_one(message: Message | PushedNode) -> bytes:
     return pack(fields)
 
 
-def read_one(kind: type[M], fields: Fields) -> M:
+def read_one[M: "Message | PushedNode"](kind: type[M], fields: Fields) -> M:
     """Validate a decoded map, and build a message or a push/pull node of type `kind` from it."""
     return kind(**{attribute: take(fields, key, check, zero) for key, attribute, check, zero, _ in _FIELDS[kind]})

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Generator
-from typing import Final, TypeVar
+from typing import Final
 
 from kvmesh.base.units import MIB
 from kvmesh.discovery.gossip.wire import codec, compression, label, security
@@ -36,8 +36,7 @@ PUSHED_NODES_MAX: Final = 2 * PEERS_MAX
 """The limit on nodes in one push/pull, which lists recently dead nodes as well as live ones."""
 
 
-T = TypeVar("T")
-Reading = Generator[None, None, T]
+type Reading[T] = Generator[None, None, T]
 _ENCRYPT_HEADER_BYTES: Final = 5
 _WIRE_BYTES_MAX: Final = STREAM_BYTES_MAX + _ENCRYPT_HEADER_BYTES + label.HEADER_BYTES + LABEL_BYTES_MAX
 

@@ -30,7 +30,7 @@ GOSSIP_FIELDS_MAX: Final = 32
 
 Fields = dict[bytes, Any]
 """A decoded map, with keys as bytes and values that are not validated yet."""
-Check = Callable[[Any], Any]
+type Check = Callable[[Any], Any]
 
 UINT16_MAX: Final = (1 << 16) - 1
 UINT32_MAX: Final = (1 << 32) - 1

@@ -4,7 +4,7 @@ more than the bookkeeping of a chunk, so each call takes several chunks."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from kvmesh.agent.disk.record_writer import RecordWriter
 from kvmesh.agent.disk.volume import Volume, aligned_buffer
@@ -23,12 +23,11 @@ READ_CHUNKS_MAX: Final = 16
 READ_BYTES_MAX: Final = 32 * MIB
 """The size limit of a read batch. A batch delivers its chunks only at its end, and cannot be cancelled once started."""
 
-T = TypeVar("T")
-Found = int | OSError | None
+type Found = int | OSError | None
 """The result of reading a chunk: the checksum of the bytes read, the I/O error, or None if it is corrupt on disk."""
 
 
-def batched(items: Iterable[T], size_of: Callable[[T], int], items_max: int, bytes_max: float) -> Iterator[list[T]]:
+def batched[T](items: Iterable[T], size_of: Callable[[T], int], items_max: int, bytes_max: float) -> Iterator[list[T]]:
     """Split `items` into batches of at most `items_max` items and `bytes_max` bytes. A larger item goes alone."""
     batch: list[T] = []
     batch_bytes = 0

@@ -21,7 +21,7 @@ from kvmesh.protocol.arena import page_aligned
 
 RANGES_AT_ONCE: Final = 1024
 
-Range = tuple[int, int, int | None]
+type Range = tuple[int, int, int | None]
 """An offset, a size, and the number of the record to clear afterwards. A plain tuple, since a purge has a million."""
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ import bisect
 import time
 from array import array
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -22,8 +22,6 @@ from kvmesh.agent.disk.volume import Volume
 from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.store.extents import ExtentAllocator
 from kvmesh.base.limits import EXTENT_ALIGNMENT_BYTES
-
-T = TypeVar("T")
 
 
 class Contents(NamedTuple):
@@ -52,7 +50,7 @@ class _Records(NamedTuple):
     invalid: list[int]
 
 
-class _Interned(dict[T, T]):
+class _Interned[T](dict[T, T]):
     """An interning table: `table[value]` returns one shared object for all equal values."""
 
     def __missing__(self, value: T) -> T:

@@ -89,8 +89,8 @@ class Referred(msgspec.Struct, frozen=True):
     depth: int = 0
 
 
-ReadEvent = ChunkFailed | ChunkAlreadyStored | ReservationFailed | ReadFinished
-Event = FetchStarted | ChunksReceived | ReadEvent | Referred | TimerFired
+type ReadEvent = ChunkFailed | ChunkAlreadyStored | ReservationFailed | ReadFinished
+type Event = FetchStarted | ChunksReceived | ReadEvent | Referred | TimerFired
 
 
 # --- actions ---------------------------------------------------------------------------------------------------------
@@ -134,4 +134,4 @@ class FinishFetch(msgspec.Struct, frozen=True):
     """The last action: every chunk has arrived or failed."""
 
 
-Action = StartRead | CommitChunks | StopRead | FailChunks | SetTimer | FinishFetch
+type Action = StartRead | CommitChunks | StopRead | FailChunks | SetTimer | FinishFetch

@@ -27,7 +27,7 @@ PLAN_STRETCHES_MAX: Final = 64
 """The maximum number of cluster index queries in one holder lookup, each at a later position of the chain."""
 
 _TIER_ORDER = {"gpu": 0, "ram": 1, "disk": 2}
-Reach = Callable[[str], tuple[str, float | None] | None]
+type Reach = Callable[[str], tuple[str, float | None] | None]
 """The address of a live node, by its name, and the round trip to it in seconds, if membership has measured it."""
 
 

@@ -26,7 +26,7 @@ from kvmesh.keys.prompts import extend, start_of
 ENGINE_BLOCKS_MAX: Final = 1 << 19
 """The maximum number of blocks tracked per engine: 8 million tokens in blocks of 16. Each takes some 500 bytes."""
 GPU: Final = (None, "GPU")
-Name = int | bytes | tuple[int, int | bytes]
+type Name = int | bytes | tuple[int, int | bytes]
 """A block's hash, with the number of its group if the model has several."""
 
 

@@ -17,7 +17,7 @@ SERVER_LAYOUTS: Final = ("vllm", f"{TAIL_LAYOUT}vllm", SGLANG_LAYOUT)
 """These engines may serve a model under any name, and have a cache of their own."""
 VERDICTS_MAX: Final = 65_536
 
-Verdict = tuple[Tombstone | None, Collection[Tombstone]]
+type Verdict = tuple[Tombstone | None, Collection[Tombstone]]
 """A tombstone that matches, and those for which the chunk's owner is unknown."""
 
 

@@ -8,17 +8,15 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 AWAITED_S: Final = 60.0
 """How long to wait for a chunk to arrive. This is generous because an engine step on a CPU takes many seconds."""
 AWAITED_MAX: Final = 1 << 18
 """The maximum number of awaited chunks. It covers a million-token prompt at TP 8, with five layer types."""
 
-ValueT = TypeVar("ValueT")
 
-
-class AwaitedChunks(OrderedDict[bytes, tuple[ValueT, float]]):
+class AwaitedChunks[ValueT](OrderedDict[bytes, tuple[ValueT, float]]):
     """Maps a chunk key to (the value to apply when the chunk arrives, the deadline). The oldest entry comes first."""
 
     def expect(

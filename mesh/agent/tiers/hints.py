@@ -23,7 +23,7 @@ from kvmesh.keys.request_chain import RequestChain
 TURNS_MAX: Final = 4096
 """For how many requests the next turn ends the whole hint. For older ones, it ends that of the chunks that it uses."""
 
-_Hint = Keep | list[bytes]
+type _Hint = Keep | list[bytes]
 """A retention hint, or a chain that will not be reused."""
 
 

@@ -24,7 +24,7 @@ PROBE_EXPECTED_S: Final = 2.0
 """A probe reads its chunks as soon as they are offered. If it has not within this time, it has failed."""
 PROBED_MAX: Final = 16 * PROBE_CHUNKS_MAX
 
-Purpose = Literal["request", "handover", "move", "copy", "probe"]
+type Purpose = Literal["request", "handover", "move", "copy", "probe"]
 
 
 class PeerReads:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-Status = Literal["ok", "note", "warning", "problem"]
+type Status = Literal["ok", "note", "warning", "problem"]
 """
     ok        as it should be
     note      good to know; nothing to do now

@@ -20,7 +20,7 @@ PACKAGES = (
     ("transformers", "5.19", False),
 )
 
-VersionOf = Callable[[str], str | None]
+type VersionOf = Callable[[str], str | None]
 
 
 def version_of(package: str) -> str | None:

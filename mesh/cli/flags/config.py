@@ -25,7 +25,7 @@ from kvmesh.base.errors import SettingsError
 from kvmesh.config.file import NODE_COMMANDS, find_config, read_config
 from kvmesh.config.settings import NodeSettings
 
-Types = dict[str, tuple[type, ...]]
+type Types = dict[str, tuple[type, ...]]
 """The types that each setting may have in the file."""
 SPECIAL_TYPES: Types = {
     "http_port": (int, str),

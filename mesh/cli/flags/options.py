@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from kvmesh.client.mesh import Mesh
     from kvmesh.keys.namespace import Namespace
 
-Command = Callable[..., int]
+type Command = Callable[..., int]
 API_KEY = "KVMESH_ENGINE_API_KEY"
 TOKENS = typer.Option(
     "--tokens", metavar="T.json", help="The prompt: a JSON list of token ids. '-' reads it from stdin."

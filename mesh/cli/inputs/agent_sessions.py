@@ -18,8 +18,8 @@ IDLE_MS_MAX: Final = 300_000.0
 """A session's longer pauses are cut to this, as in AIPerf's scenario ``agentx``. Recorded ones last days."""
 CLOCK_ERROR_S: Final = 0.001
 
-Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
-Conversation = list[TraceLine]
+type Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+type Conversation = list[TraceLine]
 
 
 class _Call(msgspec.Struct, tag_field="type", tag="n"):

@@ -25,7 +25,7 @@ from kvmesh.keys.namespace import DTYPE_BYTES, Namespace, TensorSpec
 if TYPE_CHECKING:
     import torch
 
-    Views = torch.Tensor | Mapping[str, torch.Tensor]
+    type Views = torch.Tensor | Mapping[str, torch.Tensor]
 
 DTYPES = {
     "F64": "float64", "F32": "float32", "F16": "float16", "BF16": "bfloat16",

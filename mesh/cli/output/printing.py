@@ -32,7 +32,7 @@ FOOTNOTES_MAX = 3
 PIPE_COLUMNS = 1 << 16
 """The console width when stdout is a pipe: large enough that nothing wraps."""
 
-Document = Mapping[str, Any]
+type Document = Mapping[str, Any]
 """A decoded JSON response about the cluster."""
 
 
@@ -83,7 +83,7 @@ def console() -> Console:
     return Console(width=width, highlight=False, emoji=False, markup=False)
 
 
-def print_table(columns: Sequence[Column], rows: Sequence[Any]) -> None:
+def print_table(columns: Sequence[Column[Any]], rows: Sequence[Any]) -> None:
     """Print a table on stdout."""
     screen = console()
     with screen.capture() as captured:
@@ -95,7 +95,7 @@ def print_table(columns: Sequence[Column], rows: Sequence[Any]) -> None:
     sys.stdout.write(text)
 
 
-def table(columns: Sequence[Column], rows: Sequence[Any], *, columns_wide: int) -> RenderableType:
+def table(columns: Sequence[Column[Any]], rows: Sequence[Any], *, columns_wide: int) -> RenderableType:
     """The table for a console of this width."""
     from rich.console import Group
 
@@ -129,7 +129,7 @@ def _footnotes(section: Sequence[FittedColumn]) -> list[RenderableType]:
     return [Text(f"in full: {text}", style="dim") for text in list(cut)[:FOOTNOTES_MAX]]
 
 
-def _cell(column: Column, index: int, row: Any) -> str:
+def _cell(column: Column[Any], index: int, row: Any) -> str:
     return row[index] if column.cell is None else column.cell(row)
 
 

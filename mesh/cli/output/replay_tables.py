@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from kvmesh.cli.output.printing import (
     NOTHING,
@@ -24,13 +25,15 @@ TENANTS_SHOWN_MAX = 10
 OVERLOADED = "overloaded"
 
 
-def _figure(title: str, text: Callable[[Document], str], **options: bool) -> Column:
+def _figure(title: str, text: Callable[[Document], str], **options: bool) -> Column[Any]:
     """A column of results. A simulation that was stopped has none."""
     return Column(title, lambda row: NOTHING if _is_stopped(row) else text(row), number=True, **options)
 
 
-HIT_RATE = Column("hit rate", lambda row: OVERLOADED if _is_stopped(row) else f"{row['hit_rate']:.1%}", number=True)
-COMPARED = (
+HIT_RATE: Column[Any] = Column(
+    "hit rate", lambda row: OVERLOADED if _is_stopped(row) else f"{row['hit_rate']:.1%}", number=True
+)
+COMPARED: tuple[Column[Any], ...] = (
     Column("memory", lambda row: row["memory"], number=True),
     Column("disk", lambda row: row["disk"], number=True),
     Column("set-up", lambda row: SET_UPS[row["name"]]),
@@ -40,7 +43,7 @@ COMPARED = (
     _figure("p50", lambda row: human_duration(row["ttft_s"]["p50"]), wide=True),
     _figure("p90", lambda row: human_duration(row["ttft_s"]["p90"]), spare=True),
 )
-SIZED = (
+SIZED: tuple[Column[Any], ...] = (
     Column("memory", lambda run: run["memory"], number=True),
     Column("disk", lambda run: run["disk"] if run["disk_bytes"] else NOTHING, number=True),
     HIT_RATE,

@@ -15,18 +15,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvmesh.cli.output.short_names import cut_end, cut_middle, without_qualifiers, without_shared_starts
-
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    RowT = TypeVar("RowT", default=Any)  # `typing` has defaults from Python 3.13 on
-else:
-    from typing import TypeVar
-
-    RowT = TypeVar("RowT")
 
 GAP: Final = 2
 """Spaces between two columns of a table."""
@@ -40,7 +31,7 @@ LIST_CELLS_WANTED: Final = 24
 
 
 @dataclass(frozen=True)
-class Column(Generic[RowT]):
+class Column[RowT]:
     """One column of a table. Annotate it with the type of its rows to have `cell` type-checked."""
 
     title: str
@@ -65,7 +56,7 @@ class Column(Generic[RowT]):
 class FittedColumn(NamedTuple):
     """A column as it is printed."""
 
-    column: Column
+    column: Column[Any]
     width: int
     texts: Sequence[str]
     cut: Sequence[str] = ()
@@ -75,7 +66,7 @@ class FittedColumn(NamedTuple):
 class _Sized:
     """A column with its texts, and the widths that it can have."""
 
-    def __init__(self, column: Column, texts: Sequence[str]) -> None:
+    def __init__(self, column: Column[Any], texts: Sequence[str]) -> None:
         self.column = column
         self.versions = [texts]
         """The texts: whole, and with ever shorter names."""
@@ -121,7 +112,7 @@ class _Sized:
         return next(distinct, self.uncut)
 
 
-def lay_out(columns: Sequence[Column], rows: Sequence[Sequence[str]], cells: int) -> list[list[FittedColumn]]:
+def lay_out(columns: Sequence[Column[Any]], rows: Sequence[Sequence[str]], cells: int) -> list[list[FittedColumn]]:
     """The tables to print on a terminal that is `cells` wide. There is one, unless the terminal is very narrow."""
     measured = [_Sized(column, [row[index] for row in rows]) for index, column in enumerate(columns)]
     # A column without any value would only take room from the others.

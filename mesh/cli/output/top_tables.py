@@ -41,7 +41,7 @@ class _NodeDisks(NamedTuple):
     tier: DiskTierStats
 
 
-NODE_COLUMNS = (
+NODE_COLUMNS: tuple[Column[Any], ...] = (
     Column("node", name=True),
     Column("hit rate", number=True),
     Column("loaded", number=True),
@@ -114,7 +114,7 @@ PREFIX_COLUMNS: tuple[Column[PrefixRow], ...] = (
 
 def view_table(
     by: By, document: TopResponse, before: Mapping[str, UsageRow] | None = None, seconds: float = 0.0
-) -> tuple[tuple[Column, ...], Sequence[Any]]:
+) -> tuple[tuple[Column[Any], ...], Sequence[Any]]:
     """The columns and rows of the view `by`.
 
     `before` holds each node's counters from `seconds` ago. If it is given, traffic is shown as a rate, not as a total.

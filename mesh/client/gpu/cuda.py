@@ -28,7 +28,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -58,8 +58,7 @@ ALLOCATION_STALL_S = 10.0
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-Reserve = Callable[[Mappings, int], AbstractContextManager[int]]
+type Reserve = Callable[[Mappings, int], AbstractContextManager[int]]
 """Reserves a number of bytes in an arena for a `with` block, and yields their offset. Raises `KVMeshError` if it
 cannot."""
 
@@ -123,7 +122,7 @@ class CopyPath:
         """Why this GPU has fallen back to pageable copies; empty if it has not."""
         return _errors.get(self.device.index, "")
 
-    def run(self, views: Sequence[torch.Tensor], copy: Callable[[HostBytes], T]) -> T:
+    def run[T](self, views: Sequence[torch.Tensor], copy: Callable[[HostBytes], T]) -> T:
         """Call `copy` with the bytes of `views`, which are contiguous parts of chunks, in pinned memory if possible.
 
         If `copy` raises `RuntimeError`, this GPU falls back to pageable memory and `copy` is retried once. `copy` must

@@ -17,7 +17,7 @@ import time
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 
@@ -31,7 +31,6 @@ RETRY_PAUSES_S = (0.02, 0.1)
 """The pauses before a refused call is repeated. They are short, since a process's first put waits for them."""
 EXIT_WAIT_S: Final = 5.0
 
-T = TypeVar("T")
 
 exiting = threading.Event()
 _threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
@@ -50,7 +49,7 @@ def start_thread(device: int, work: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def run_in_thread(work: Callable[[], T]) -> T:
+def run_in_thread[T](work: Callable[[], T]) -> T:
     """Run `work` in a new thread that uses the caller's GPU, so that a refusal fails no kernel of the caller.
 
     Returns or raises what `work` does. Raises `KVMeshError` if no thread can be started.

@@ -20,7 +20,7 @@ import torch
 from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.client.hashed_copy import NO_TARGET, Hashes, Spans, copy_and_hash
 
-PageBuffers = list[tuple[int, int]]
+type PageBuffers = list[tuple[int, int]]
 """A page in memory: (address, bytes) of each range."""
 
 MARKER_POOL: Final = "LogicalHostPool"

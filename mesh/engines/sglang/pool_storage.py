@@ -49,9 +49,9 @@ log = logging.getLogger("sglang.kvmesh")
 
 _TRANSFERS_KEPT = 1024
 
-Writers = Callable[[Sequence[bytes]], Mapping[bytes, Fill | BatchWriter]]
+type Writers = Callable[[Sequence[bytes]], Mapping[bytes, Fill | BatchWriter]]
 """Returns the values for `Mesh.put`, given the keys of a save's pages."""
-TransferSample = tuple[int, float, int]
+type TransferSample = tuple[int, float, int]
 """(pages, seconds, bytes)"""
 
 

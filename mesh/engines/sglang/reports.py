@@ -113,7 +113,7 @@ class FinishedRequest(NamedTuple):
     hint: Hint | None
 
 
-Report = EngineLoad | TaggedRequest | StartedRequest | FinishedRequest
+type Report = EngineLoad | TaggedRequest | StartedRequest | FinishedRequest
 
 
 class Serving(NamedTuple):

@@ -5,14 +5,12 @@ from __future__ import annotations
 import functools
 import logging
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 log = logging.getLogger("vllm.kvmesh")
 
-HookT = TypeVar("HookT", bound=Callable[..., Any])
 
-
-def safe(otherwise: Callable[[], Any]) -> Callable[[HookT], HookT]:
+def safe[HookT: Callable[..., Any]](otherwise: Callable[[], Any]) -> Callable[[HookT], HookT]:
     """Make a hook return `otherwise()` if it raises."""
 
     def around(hook: HookT) -> HookT:

@@ -25,14 +25,14 @@ from kvmesh.keys.namespace import Namespace, parent_of
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.parts import Part
 
-CacheId = tuple[int, int]
+type CacheId = tuple[int, int]
 """Identifies one worker's cache for one set of layers: (form, worker rank). A form is a set of layers of one kind with
 the same block format (see `worker.forms`). Most models have only form 0."""
 
-BlockIds = Sequence[Sequence[int]]
+type BlockIds = Sequence[Sequence[int]]
 """The blocks of a request: a list for each of vLLM's KV cache groups."""
 
-AdapterLoads = set[tuple[int, str]]
+type AdapterLoads = set[tuple[int, str]]
 """LoRA adapters in workers: (vLLM's id, the fingerprint of the files that it was loaded from)."""
 
 UNKNOWN_ADAPTER = "unknown"

@@ -8,7 +8,7 @@ import msgspec
 
 from kvmesh.protocol.queries.purge_log import Custody, Name
 
-Sighting = tuple[str, int, bool, float]
+type Sighting = tuple[str, int, bool, float]
 """The name and epoch of an agent with ``--ephemeral-disks``, whether it has left in order, and when it was seen."""
 
 

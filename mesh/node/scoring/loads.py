@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from ipaddress import ip_address
 from types import MappingProxyType
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 import psutil  # type: ignore[import-untyped]
@@ -37,7 +37,6 @@ LAGGED_TIMEOUT_S: Final = 60.0
 SILENT_S: Final = 5.0
 AGENTS_KEPT_MAX: Final = 4096
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +50,7 @@ class AgentEndpoints(NamedTuple):
     """The namespace of each model that the engines serve, as JSON, by the model's name in requests."""
 
 
-async def ask_briefly(call: Call, address: str, query: Query, answer: type[T]) -> T | None:
+async def ask_briefly[T](call: Call, address: str, query: Query, answer: type[T]) -> T | None:
     """Query an agent while prompts may wait. None unless it responds within `LOAD_TIMEOUT_S`."""
     try:
         async with timeout_without_lag(LOAD_TIMEOUT_S):

@@ -19,7 +19,7 @@ from kvmesh.protocol.engine_report import REFUSAL, EngineReport, read_report
 from kvmesh.protocol.responses.agent_stats import OWN_DISK
 from kvmesh.protocol.responses.nodes import EngineRow
 
-Positive = Annotated[float, msgspec.Meta(gt=0)]
+type Positive = Annotated[float, msgspec.Meta(gt=0)]
 
 
 class RelayedReport(msgspec.Struct):

@@ -27,7 +27,7 @@ QUEUE_IGNORED: Final = 0
 the queue, but does not shorten this request's TTFT."""
 
 _NO_LOAD: Final = LoadPlan()
-Sources = dict[int, list[tuple[str, float]]]
+type Sources = dict[int, list[tuple[str, float]]]
 """Maps a prefix length in chunks (ascending) to the nodes that hold that prefix, each with its tier's bandwidth."""
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest
 from itertools import islice
 from operator import attrgetter
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from kvmesh.discovery.journal.index import Run
 from kvmesh.node.scoring.account import EngineAccount
@@ -24,10 +24,7 @@ class _HasAccount(Protocol):
     account: EngineAccount
 
 
-EngineT = TypeVar("EngineT", bound=_HasAccount)
-
-
-class Shortlist(Generic[EngineT]):
+class Shortlist[EngineT: _HasAccount]:
     """A snapshot of one namespace's engines, valid until their next load reports. `backlog` is the load to sort by."""
 
     def __init__(

@@ -10,14 +10,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 CONTINUED_SHARE: Final = 1 / 8
 
-T = TypeVar("T")
 
-
-class _Queue(Generic[T]):
+class _Queue[T]:
     """Values with their sizes, the oldest first."""
 
     def __init__(self, bytes_max: float) -> None:
@@ -31,7 +29,7 @@ class _Queue(Generic[T]):
         return value, size_bytes
 
 
-class TurnTable(Generic[T]):
+class TurnTable[T]:
     """Values by tag, within `bytes_max`. `on_evict` gets each value that is evicted."""
 
     def __init__(self, bytes_max: int, on_evict: Callable[[T], object] = lambda _: None) -> None:

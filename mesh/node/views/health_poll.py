@@ -9,7 +9,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -24,8 +24,6 @@ from kvmesh.protocol.queries.views import LoadQuery, ProblemsQuery, StatsQuery
 from kvmesh.protocol.responses.nodes import MemberRow
 from kvmesh.protocol.responses.problems import Problem, ProblemsResponse
 from kvmesh.protocol.responses.stats import StatsResponse
-
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 1.0
 FRESH_S_PER_PEER: Final = 0.05
@@ -90,7 +88,7 @@ class HealthPoll:
                 member["engines"] = loads[member["name"]].engine_rows()
         return ClusterState(view, stats, loads, silent)
 
-    async def _ask(self, members: list[MemberRow], query: StatsQuery | LoadQuery, answer: type[T]) -> dict[str, T]:
+    async def _ask[T](self, members: list[MemberRow], query: StatsQuery | LoadQuery, answer: type[T]) -> dict[str, T]:
         """The responses of the members that respond, by name."""
         calls = (ask_peer(self._call, member["address"], query, answer, TIMEOUT_S) for member in members)
         responses = zip(members, await asyncio.gather(*calls), strict=True)

@@ -49,7 +49,7 @@ class ChainEstimate(NamedTuple):
     fetch_s: Sequence[float]
 
 
-Estimator = Callable[[Chain, slice, FetchRequest], ChainEstimate]
+type Estimator = Callable[[Chain, slice, FetchRequest], ChainEstimate]
 
 
 class Prediction(NamedTuple):

@@ -28,7 +28,7 @@ KEYS_TIMEOUT_S: Final = 0.5
 INSPECT_TIMEOUT_S: Final = 3.0
 LOCATED_AT_ONCE: Final = 10
 
-Locate = Callable[[LocateQuery], Awaitable[Mapping[str, object]]]
+type Locate = Callable[[LocateQuery], Awaitable[Mapping[str, object]]]
 
 
 class PrefixHolders:

@@ -9,7 +9,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -20,10 +20,9 @@ from kvmesh.protocol.queries.views import REQUESTS_LISTED_MAX, RequestsQuery
 from kvmesh.protocol.responses.explain import NodeRequest, RequestsResponse
 
 TIMEOUT_S: Final = 1.0
-T = TypeVar("T")
 
 
-def first_matches(rows: Iterable[T], query: RequestsQuery, model_of: Callable[[T], str]) -> list[T]:
+def first_matches[T](rows: Iterable[T], query: RequestsQuery, model_of: Callable[[T], str]) -> list[T]:
     """The first rows. Misses are counted by model, so that a busy model does not hide those of the others."""
     if not query.only_misses:
         return list(islice(rows, query.count))

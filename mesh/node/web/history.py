@@ -21,7 +21,7 @@ POINTS_MAX: Final = 120
 GAP_S: Final = 6 * SAMPLE_S
 """If two samples are further apart than this, the counter increases between them are discarded."""
 
-Counts = Mapping[str | float, float]
+type Counts = Mapping[str | float, float]
 """One node's counters: prompt tokens by source, "bytes" received, and TTFTs by the upper bound of their bucket."""
 
 

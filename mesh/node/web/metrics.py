@@ -24,7 +24,7 @@ from kvmesh.protocol.responses.problems import CAUSES, Problem
 from kvmesh.protocol.responses.stats import RouterStats, StatsResponse, TransportStats
 from kvmesh.protocol.responses.usage import NO_TENANT, OTHERS, UNKNOWN_TENANT
 
-Document = Mapping[str, Any]
+type Document = Mapping[str, Any]
 
 
 class MetricSpec(NamedTuple):

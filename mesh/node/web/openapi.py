@@ -13,7 +13,7 @@ from kvmesh.protocol.responses.nodes import NodesResponse
 from kvmesh.protocol.responses.stats import StatsResponse
 from kvmesh.protocol.responses.top import TopResponse
 
-Schema = dict[str, Any]
+type Schema = dict[str, Any]
 
 
 class ModelsResponse(TypedDict):

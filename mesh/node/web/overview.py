@@ -51,7 +51,7 @@ FRESH_S: Final = 3.0
 RATE_PERIOD_MAX_S: Final = 15.0
 """If the previous measurement is older than this, no rates are shown. They would describe the past, not the present."""
 
-Received = Mapping[str, Mapping[str, int] | None]
+type Received = Mapping[str, Mapping[str, int] | None]
 """Total bytes received since startup, as ``{receiver: {sender: bytes}}``; None for a receiver that reports none."""
 _FIELDS: Final = ("revision", "dtype", "layout", "chunk_tokens", "shard")
 

@@ -12,7 +12,7 @@ import logging
 import os
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 from aiohttp import web
@@ -34,7 +34,6 @@ IDLE_S: Final = 30.0
 """A connection is closed if no complete request has come for this time."""
 CLOSE_S: Final = 1.0
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
@@ -76,7 +75,7 @@ def error_response(error: str, status: int, headers: Mapping[str, str] | None = 
     return json_response({"error": error}, status=status, headers=headers)
 
 
-async def read(request: web.Request, kind: type[T]) -> T:
+async def read[T](request: web.Request, kind: type[T]) -> T:
     """Decode the JSON document in a request as `kind`."""
     text = await request.read()
     if not await is_surely_small(text) and (excess := (await shape_of(text)).excess):

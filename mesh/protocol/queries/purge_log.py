@@ -13,8 +13,8 @@ from kvmesh.protocol.queries.base import Query
 KEPT_MAX: Final = 8192
 """How many tombstones a log keeps."""
 
-Selector = Literal["model", "tenant", "salt", "label", "all"]
-ServedModel = tuple[str, str, str]
+type Selector = Literal["model", "tenant", "salt", "label", "all"]
+type ServedModel = tuple[str, str, str]
 """A served name, with the model and the revision of its namespace."""
 Name = Annotated[str, msgspec.Meta(max_length=4096)]
 

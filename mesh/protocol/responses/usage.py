@@ -78,7 +78,7 @@ def tenant_size(row: TenantUsage) -> tuple[int, int]:
 
 
 PREFIX_MARKS: Final = 4
-Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+type Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 
 
 class Prefix(msgspec.Struct):

@@ -21,7 +21,7 @@ from kvmesh.router.engines.engine_state import EngineState, Verdict
 from kvmesh.router.http.connections import IDLE_S
 from kvmesh.router.http.response_reader import ResponseReader
 
-KeyHint = Literal["none", "client_with_key", "refusal", "checked"]
+type KeyHint = Literal["none", "client_with_key", "refusal", "checked"]
 
 
 @dataclass(eq=False, slots=True)

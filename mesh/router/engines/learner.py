@@ -14,7 +14,7 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 
@@ -52,16 +52,14 @@ MISSED_SHARE: Final = 0.25
 """The router has missed a hit if a node holds this fraction of the prompt more than the router looked up. Some margin
 is needed, since the router cannot predict the keys of the previous turn's response, which nodes may hold."""
 
-T = TypeVar("T")
-
 
 class AskAgent(Protocol):
     """Sends a query to the agent `node`. Returns None on a timeout."""
 
-    async def __call__(self, node: str, query: Query, answer: type[T]) -> T | None: ...
+    async def __call__[T](self, node: str, query: Query, answer: type[T]) -> T | None: ...
 
 
-async def ask_nobody(node: str, query: Query, answer: type[T]) -> T | None:
+async def ask_nobody[T](node: str, query: Query, answer: type[T]) -> T | None:
     """A no-op `AskAgent`, for a proxy that is not part of a mesh."""
     return None
 

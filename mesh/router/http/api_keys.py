@@ -31,7 +31,7 @@ KEYLESS_DOUBT_S: Final = 600.0
 """After an engine has refused a gateway's client without a key, no such client counts as accepted for this long. They
 cannot be told apart, so each accepted request would otherwise give a stranger another guess."""
 
-ApiKey = Mapping[str, str]
+type ApiKey = Mapping[str, str]
 """The headers that carry a client's key."""
 
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-Release = Callable[[], None]
+type Release = Callable[[], None]
 
 
 class DecodedMemory:

@@ -55,7 +55,7 @@ class Arranged(NamedTuple):
     """For `DocumentOrders.remember`."""
 
 
-MayFollow = Callable[[str], Awaitable[bool]]
+type MayFollow = Callable[[str], Awaitable[bool]]
 """Whether a request for this model may follow the order of other clients' requests, and so learn it."""
 
 

@@ -7,7 +7,7 @@ import math
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -23,8 +23,6 @@ LIKELIEST_TOKENS: Final = 5
 LOGPROB_MIN: Final = -30.0
 """Stands for anything lower, and for the NaN that a wrong KV cache may give."""
 REQUEST_TIMEOUT_S: Final = 300.0
-
-T = TypeVar("T")
 
 
 class _Model(msgspec.Struct):
@@ -120,7 +118,7 @@ class Completions:
 
         return list(map(Answer, choice.token_ids, map(_finite, likeliest)))
 
-    def _ask(self, path: str, body: object, shape: type[T]) -> T:
+    def _ask[T](self, path: str, body: object, shape: type[T]) -> T:
         try:
             response = self._engine.ask(path, body, timeout_s=REQUEST_TIMEOUT_S)
             return msgspec.convert(json.loads(response), shape)  # unlike msgspec, json reads NaN

@@ -49,7 +49,7 @@ _OPEN_QUESTIONS: Final = (
 )
 """A large model copies with certainty even from a related checkpoint's cache. These have no certain answer."""
 
-Tokenize = Callable[[str, bool], list[int]]
+type Tokenize = Callable[[str, bool], list[int]]
 """Gets a text, and whether that begins a prompt."""
 
 

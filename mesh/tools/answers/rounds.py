@@ -26,7 +26,7 @@ class Row(NamedTuple):
     result: Result
 
 
-OnStep = Callable[[int, int, Pair, str], None]
+type OnStep = Callable[[int, int, Pair, str], None]
 """Gets a pair's number from 1 on, the number of pairs, the pair, and the name of the step that it begins."""
 
 

@@ -12,7 +12,7 @@ RECALLED_LOGPROB: Final = -0.7
 DEPENDENCE_MIN: Final = 2.0
 """How much of its log probability a right answer should owe to the document. A model can guess some tokens."""
 
-Ask = Callable[[Question], Answer]
+type Ask = Callable[[Question], Answer]
 
 
 class Asked(NamedTuple):

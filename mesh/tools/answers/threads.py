@@ -5,12 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class Once(Generic[T]):
+class Once[T]:
     """Values that the first thread to need them computes, while the others wait. After an error the next one tries."""
 
     def __init__(self) -> None:
@@ -25,7 +22,7 @@ class Once(Generic[T]):
             return self._values[key]
 
 
-def run_in_threads(jobs: Sequence[Callable[[], T]], threads: int) -> list[T]:
+def run_in_threads[T](jobs: Sequence[Callable[[], T]], threads: int) -> list[T]:
     """The results of all jobs, which start in their order."""
     futures: list[Future[T]] = [Future() for _ in jobs]
     waiting = iter(list(zip(jobs, futures, strict=True)))

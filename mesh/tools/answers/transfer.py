@@ -27,7 +27,7 @@ PREFETCH_AGAIN_S: Final = 1.0
 SLOW_TOKENS_PER_S: Final = 10.0
 """The prefill throughput that a prefetch names, so that the agent's cost model accepts a slow link."""
 
-Chains = list[tuple[Namespace, list[bytes]]]
+type Chains = list[tuple[Namespace, list[bytes]]]
 
 
 class Transfer(NamedTuple):

@@ -32,7 +32,7 @@ QUESTIONS: Final = (
     "Who is named in the text?", "Which numbers does the text give?", "Say that more briefly.",
 )  # fmt: skip
 
-Message = dict[str, str]
+type Message = dict[str, str]
 
 
 class Traffic:

@@ -51,7 +51,7 @@ minutes."""
 TAIL_TOKENS: Final = 128
 """The mean length of a tail, with the connector's chunks of 256 tokens. A trace's chunks may be longer."""
 
-Policy = Callable[["SimulatedMesh", Job], Cost]
+type Policy = Callable[["SimulatedMesh", Job], Cost]
 """Selects a node, and returns the job's cost there."""
 
 

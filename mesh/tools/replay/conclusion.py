@@ -18,7 +18,7 @@ gives no figure for the TTFT, since the simulation does not predict it well enou
 IDEAL_LOAD_HIGH: Final = 0.8
 """From this utilization on, no cache is likely to end an overload."""
 
-Row = Mapping[str, Any]
+type Row = Mapping[str, Any]
 """See `comparison.summary`."""
 
 

@@ -25,7 +25,7 @@ STEP_TOKENS: Final = 8192
 SLICE_TOKENS: Final = 2048
 """The ``--long-prefill-token-threshold`` that docs/vllm.md recommends."""
 
-OnRequest = Callable[[], None]
+type OnRequest = Callable[[], None]
 """A simulation calls it for each request that it has served, to show its progress."""
 
 

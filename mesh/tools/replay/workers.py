@@ -29,7 +29,7 @@ FORKED_CHUNKS_MIN: Final = 20_000
 """A trace with fewer chunks is simulated in the caller's process: that takes a few seconds at most."""
 REPORT_INTERVAL_S: Final = 0.2
 
-Result = dict[str, Any]
+type Result = dict[str, Any]
 
 
 class Simulation(NamedTuple):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from random import Random
-from typing import TypeVar
 
 from kvmesh.discovery.events import NEVER, Action, Event, Notify, SetTimer, Started, Stopping, TimerFired
 from kvmesh.discovery.gossip.swim.context import NodeChange
@@ -39,7 +38,6 @@ from kvmesh.discovery.gossip.wire.messages import (
     Suspect,
 )
 
-Chosen = TypeVar("Chosen")
 PORT = 7946
 ME = Endpoint(bytes([10, 0, 0, 1]), PORT)
 STRANGER = Endpoint(bytes([10, 9, 9, 9]), PORT)
@@ -242,12 +240,12 @@ class SwimDriver:
         raise AssertionError(f"{name or 'nobody'} was never probed")
 
 
-def of(actions: Sequence[Action], kind: type[Chosen]) -> list[Chosen]:
+def of[Chosen](actions: Sequence[Action], kind: type[Chosen]) -> list[Chosen]:
     """Return the actions of type `kind`."""
     return [action for action in actions if isinstance(action, kind)]
 
 
-def sent(actions: Sequence[Action], kind: type[Chosen]) -> list[tuple[Endpoint, Chosen]]:
+def sent[Chosen](actions: Sequence[Action], kind: type[Chosen]) -> list[tuple[Endpoint, Chosen]]:
     """Return the target and the message for each sent message of type `kind`."""
     return [
         (action.target, message)
@@ -257,7 +255,7 @@ def sent(actions: Sequence[Action], kind: type[Chosen]) -> list[tuple[Endpoint, 
     ]
 
 
-def only(found: Sequence[Chosen]) -> Chosen:
+def only[Chosen](found: Sequence[Chosen]) -> Chosen:
     """Assert that `found` has exactly one item, and return it."""
     assert len(found) == 1, f"one was expected: {found}"
     return found[0]

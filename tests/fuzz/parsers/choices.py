@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class Choices:
@@ -25,13 +22,13 @@ class Choices:
         width = 1 if count <= 256 else 3
         return int.from_bytes(self.take(width), "little") % max(count, 1)
 
-    def of(self, options: Sequence[T]) -> T:
+    def of[T](self, options: Sequence[T]) -> T:
         return options[self.below(len(options))]
 
     def one_in(self, count: int) -> bool:
         return self.below(count) == count - 1
 
-    def some(self, make: Callable[[], T], fewest: int = 0, most: int = 4) -> list[T]:
+    def some[T](self, make: Callable[[], T], fewest: int = 0, most: int = 4) -> list[T]:
         count = fewest + self.below(most - fewest + 1)
         return [make() for _ in range(count)]
 

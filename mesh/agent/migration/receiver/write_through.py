@@ -30,7 +30,7 @@ WRITE_POLL_S: Final = 0.005
 MEMORY_SHARE_MAX: Final = 1 / 2
 """One offer uses at most this fraction of usable memory, so that the next can be fetched while it is being written."""
 
-OnSaving = Callable[[Iterable[bytes]], None]
+type OnSaving = Callable[[Iterable[bytes]], None]
 """Called with the keys of chunks that are about to be written so that memory can evict them."""
 
 

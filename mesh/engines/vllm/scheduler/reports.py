@@ -110,7 +110,7 @@ class EndedPrefill(NamedTuple):
     end: PrefillEnd
 
 
-Report = EngineReport | Keeping | ScheduledRequest | TaggedRequest | EndedPrefill
+type Report = EngineReport | Keeping | ScheduledRequest | TaggedRequest | EndedPrefill
 
 
 def scheduled_report(

@@ -26,8 +26,8 @@ from kvmesh.base.errors import UnsupportedModelError
 from kvmesh.client.gpu import cuda
 from kvmesh.engines.vllm.worker.staging import StagingBuffer, StagingBuffers
 
-BlockIds = Sequence[Sequence[int]]
-Wait = Callable[[], object]
+type BlockIds = Sequence[Sequence[int]]
+type Wait = Callable[[], object]
 """A function that blocks until a copy is done."""
 
 

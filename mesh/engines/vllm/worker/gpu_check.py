@@ -8,7 +8,7 @@ import time
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 import torch
@@ -28,8 +28,6 @@ ORDERS: Final = ("LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC")
 BUSY_CYCLES: Final = 50_000_000
 """How long `_keep_busy` occupies the GPU, in clock cycles: about 30 ms."""
 JOB_TIMEOUT_S: Final = 20.0
-
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True)
@@ -205,7 +203,7 @@ def _keep_busy() -> None:
     torch.cuda._sleep(BUSY_CYCLES)  # type: ignore[no-untyped-call]  # noqa: SLF001 - torch's own tests use it
 
 
-def _wait(result: Callable[[], ResultT | None]) -> ResultT:
+def _wait[ResultT](result: Callable[[], ResultT | None]) -> ResultT:
     ends_s = time.monotonic() + JOB_TIMEOUT_S
     while (value := result()) is None:
         if time.monotonic() > ends_s:

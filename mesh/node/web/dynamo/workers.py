@@ -24,7 +24,7 @@ BOOKED_S: Final = 300.0
 RANKS_MAX: Final = 4096
 """The most data-parallel engines of one worker. A response lists each of them."""
 
-Count = Annotated[int, msgspec.Meta(ge=1, lt=1 << 40)]
+type Count = Annotated[int, msgspec.Meta(ge=1, lt=1 << 40)]
 Name = Annotated[str, msgspec.Meta(max_length=1024)]
 """A string from a client that is kept in memory, so its length is bounded."""
 

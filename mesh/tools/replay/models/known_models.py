@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-Config = dict[str, Any]
+type Config = dict[str, Any]
 
 
 def _config(layers: int, hidden: int, heads: int, kv_heads: int, mlp: int, **fields: Any) -> Config:

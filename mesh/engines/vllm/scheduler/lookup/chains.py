@@ -28,7 +28,7 @@ from kvmesh.keys.descriptions import TAIL_LAYOUT
 from kvmesh.keys.heads import PAGES
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, lookahead_root
 
-Media = Sequence[tuple[int, int, bytes]]
+type Media = Sequence[tuple[int, int, bytes]]
 """The multimodal inputs of a prompt: (first token, end, identifier)."""
 
 

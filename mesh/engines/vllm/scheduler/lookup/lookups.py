@@ -51,7 +51,7 @@ USE_INTERVAL_S: Final = 2.0
 
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
 
-Source = tuple[WorkerCacheSpec, HeadSlice, str]
+type Source = tuple[WorkerCacheSpec, HeadSlice, str]
 """One input of a load: (the worker cache to fill, the chunks to read, the name of that worker's agent)."""
 
 

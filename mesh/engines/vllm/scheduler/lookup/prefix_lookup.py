@@ -18,7 +18,7 @@ from kvmesh.keys.namespace import Namespace
 FRESH_S_PER_KEY: Final = 250e-6
 """How long a lookup result stays fresh, in seconds per chunk key. Refreshing at this rate uses about 1 % of a core."""
 
-FindSpaces = Callable[[], dict[CacheId, Namespace]]
+type FindSpaces = Callable[[], dict[CacheId, Namespace]]
 """Finds the namespaces of the workers' caches for a request. May be slow, and raise `KVMeshError` or `OSError`."""
 
 

@@ -45,7 +45,7 @@ from kvmesh.engines.vllm.scheduler.saving.lost_history import may_save
 from kvmesh.keys.namespace import ROOT_KEY
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
-BoundaryStates = Sequence[tuple[int, int, int]]
+type BoundaryStates = Sequence[tuple[int, int, int]]
 """The recurrent states that a step produces: (KV cache group, block id, number of tokens that the state covers)."""
 
 RESAVED_CHUNKS_MAX: Final = 64
