@@ -165,7 +165,7 @@ def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
 
     with client("2GiB") as mesh:
         small = torch.zeros(1 << 16, device="cuda")
-        with mesh._connection() as connection:  # noqa: SLF001 - to time the registration alone
+        with mesh._pool.borrow() as connection:  # noqa: SLF001 - to time the registration alone
             cuda.wait_until_allocated(connection.arenas)
 
         start = time.monotonic()

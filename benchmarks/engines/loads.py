@@ -181,7 +181,7 @@ def sglang(rounds: int, pages: int = PAGES_PER_CALL) -> list[Figure]:
 
     with client(size_bytes) as mesh:
         storage = PoolStorage(Backend(AgentLink(lambda: mesh), null_gpu.DEADLINE_S), HostPages(pool), lambda: space)
-        with mesh._connection() as connection:  # noqa: SLF001 - the baseline copy reads the agent's shared memory
+        with mesh._pool.borrow() as connection:  # noqa: SLF001 - the baseline copy reads the agent's shared memory
             arena = connection.arenas.readable
 
         def save() -> None:

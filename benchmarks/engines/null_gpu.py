@@ -132,7 +132,7 @@ class Worker:
         self._parts: dict[int, LoadPart] = {}
         self._caches: dict[int, paged_cache.PagedCache] = {}
 
-        with self._mesh._connection() as connection:
+        with self._mesh._pool.borrow() as connection:
             writable, readable, pinned = connection.arenas
         pinned.map_pages(0, pinned.size_bytes)
         pinned.registered_bytes = pinned.size_bytes

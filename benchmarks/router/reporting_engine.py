@@ -83,7 +83,7 @@ class ReportingEngine:
         chains = {space: space.chain(tokens) for space in SPACES}
         if tag is not None:
             by_id = {space.id_bytes: keys for space, keys in chains.items()}
-            self._mesh._report_prompt(tag, len(tokens), by_id)  # noqa: SLF001 - vLLM's connector calls it too
+            self._mesh.connector.report_prompt(tag, len(tokens), by_id)
 
         for space, keys in chains.items() if self._stores else ():
             if new := [key for key in keys if key not in self._stored]:

@@ -1,4 +1,4 @@
-"""A client's connection pool to the local agent, and its mappings of the agent's shared memory (the arena).
+"""A client's connections to the local agent, the calls over them, and its mappings of the agent's arena.
 
 Each call takes a connection for itself, so a get that waits for peers never delays the call of another thread. An agent
 that was restarted has a new arena. The old one is unmapped as soon as no view uses it.
@@ -10,14 +10,24 @@ import os
 import queue
 import threading
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
-from kvmesh.base.errors import AgentUnavailableError, CallerError, KVMeshError, SettingsError
+import msgspec
+
+from kvmesh.base.errors import AgentUnavailableError, CallerError, KVMeshError, ProtocolError, SettingsError
 from kvmesh.base.limits import CLIENT_CONNECTIONS_MAX, CLIENT_REPLY_GRACE_S
 from kvmesh.client.connection import AgentSocket, exhausted, forget_in_child
 from kvmesh.client.gpu.pinned_arena import Mappings, PinnedArena
 from kvmesh.client.watch import Watchdog
+from kvmesh.keys import descriptions as spaces
+from kvmesh.keys.namespace import Namespace
+from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.arena import Arena
+from kvmesh.protocol.queries import calls
+from kvmesh.protocol.queries.base import Query
 
 
 class Pool:
@@ -28,6 +38,8 @@ class Pool:
         """The size of the agent's arena; known after the first connection."""
         self.epoch = 0
         """The epoch of the agent that has this arena."""
+        self.node = ""
+        """The name of the agent's node."""
         self._spins = True
         self._arenas: dict[tuple[int, int], Mappings] = {}  # by (epoch, inode); only the latest agent process
         # A finaliser returns the connection of a forgotten hit. It may run in the middle of any line here. So these two
@@ -47,30 +59,57 @@ class Pool:
         self._pid = os.getpid()
         forget_in_child.add(self)
 
-    def take(self) -> AgentSocket:
-        """Check out a connection for exclusive use. If all are in use, waits for one, up to the reply timeout."""
-        if self._closed or self._pid != os.getpid():
-            raise AgentUnavailableError("this mesh was closed, or belongs to the parent process: call kvmesh.connect()")
-
-        wait_s = self._timeout_s + CLIENT_REPLY_GRACE_S
+    @contextmanager
+    def borrow(self, space: Namespace | None = None) -> Iterator[AgentSocket]:
+        """`take` a connection for one call."""
+        connection = self.take(space)
+        # Keep the socket open even if another thread closes the connection: closing it would free the reserved arena
+        # memory while this thread is still writing to it.
+        connection.retain()
         try:
-            self._slots.get(timeout=wait_s)
-        except queue.Empty:
-            raise CallerError(
-                f"{CLIENT_CONNECTIONS_MAX} gets or calls of this mesh are open, and none finished within {wait_s:g} s: "
-                "consume or release hits before requesting more, or open another connection"
-            ) from None
+            yield connection
+        finally:
+            connection.release()
+            self.put_back(connection)
 
+    def call[ReplyT: protocol.Message](
+        self, connection: AgentSocket, request: protocol.Message, kind: type[ReplyT]
+    ) -> ReplyT:
+        """Send `request`, and return the agent's reply, which must be of the type `kind`."""
         try:
-            while (connection := self._pop_idle()) is not None:
-                if not connection.gone():
-                    return connection
-                connection.close()
-            connection = self._connect()
-            self._map(connection)
+            reply = connection.call(request, timeout_s=self._timeout_s + CLIENT_REPLY_GRACE_S)
+        except CallerError:
+            raise  # the agent has replied with this error, so the connection still works
         except BaseException:
-            self._slots.put(None)
+            connection.close()  # the reply may still come, and would be mistaken for the reply to the next request
             raise
+
+        if not isinstance(reply, kind):
+            connection.close()
+            raise ProtocolError("unexpected reply from the agent: it runs another version of kvmesh")
+        return reply
+
+    def ask(self, query: Query) -> dict[str, Any]:
+        """Send `query`, and return the JSON document of the response."""
+        with self.borrow() as connection:
+            request = protocol.QueryRequest(connection.next_id(), calls.encode_checked(query))
+            reply = self.call(connection, request, protocol.QueryReply)
+        document: dict[str, Any] = msgspec.json.decode(reply.body)
+        return document
+
+    def take(self, space: Namespace | None = None) -> AgentSocket:
+        """Check out a connection for exclusive use, with the namespace `space` open on it. If all are in use, waits for
+        one, up to the reply timeout. The caller must put it back."""
+        connection = self._check_out()
+        self.node = connection.welcome.node  # a restarted agent may have another name
+        if space is not None and space.id_bytes not in connection.spaces:
+            try:
+                request = protocol.OpenSpaceRequest(connection.next_id(), spaces.namespace_to_json(space))
+                self.call(connection, request, protocol.OpenSpaceReply)
+                connection.spaces.add(space)
+            except BaseException:
+                self.put_back(connection)
+                raise
         return connection
 
     def put_back(self, connection: AgentSocket) -> None:
@@ -103,6 +142,31 @@ class Pool:
         """See `kvmesh.client.connection.forget_in_child`."""
         self._idle.clear()
         self._arenas = {}
+
+    def _check_out(self) -> AgentSocket:
+        if self._closed or self._pid != os.getpid():
+            raise AgentUnavailableError("this mesh was closed, or belongs to the parent process: call kvmesh.connect()")
+
+        wait_s = self._timeout_s + CLIENT_REPLY_GRACE_S
+        try:
+            self._slots.get(timeout=wait_s)
+        except queue.Empty:
+            raise CallerError(
+                f"{CLIENT_CONNECTIONS_MAX} gets or calls of this mesh are open, and none finished within {wait_s:g} s: "
+                "consume or release hits before requesting more, or open another connection"
+            ) from None
+
+        try:
+            while (connection := self._pop_idle()) is not None:
+                if not connection.gone():
+                    return connection
+                connection.close()
+            connection = self._connect()
+            self._map(connection)
+        except BaseException:
+            self._slots.put(None)
+            raise
+        return connection
 
     def _connect(self) -> AgentSocket:
         timeout_s = max(self._timeout_s, CLIENT_REPLY_GRACE_S) if self._is_responsive else self._timeout_s

@@ -159,7 +159,7 @@ class AgentLink:
     def agent_epoch(self) -> int:
         """Changes when the agent has restarted; 0 until it is known."""
         mesh = self._mesh
-        return 0 if mesh is None else mesh._agent_epoch  # noqa: SLF001 - no public API
+        return 0 if mesh is None else mesh.connector.agent_epoch
 
     def close(self) -> None:
         """Close the connection permanently. Every later use raises `AgentUnavailableError`."""

@@ -54,7 +54,7 @@ class Engine:
     def put(self, seed, chunks=PROMPT_CHUNKS):
         """`Mesh.put` needs torch."""
         keys = chain(seed, chunks)
-        with self.mesh._connection(SPACE) as connection:
+        with self.mesh._pool.borrow(SPACE) as connection:
             offsets = self.mesh._reserve(connection, SPACE, keys, pin=False, ttl_s=None, label="", beside=())
             checksums = []
             for key, offset in zip(keys, offsets, strict=True):

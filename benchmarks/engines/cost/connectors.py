@@ -84,7 +84,7 @@ class _Kvmesh(Connector):
     def prepare(self, workers: Sequence[Any]) -> None:
         for connector in workers:
             worker = connector._worker_side.worker
-            with worker._link.use() as mesh, mesh._connection() as connection:
+            with worker._link.use() as mesh, mesh._pool.borrow() as connection:
                 writable, readable, pinned = connection.arenas
             pinned.map_pages(0, pinned.size_bytes)
             pinned.registered_bytes = pinned.size_bytes

@@ -82,7 +82,7 @@ def _examine(mesh: Mesh, index: int) -> list[Finding]:
 
         path = cuda.default_path(torch.device("cuda", index))
         mesh.start_pinning(path, wait=True)
-        with mesh._connection() as connection:  # noqa: SLF001 - no public API
+        with mesh._pool.borrow() as connection:  # noqa: SLF001 - no public API
             pinned = connection.arenas.pinned
         rates = [*_bandwidth(mesh, name), _memory(pinned, name)]
     except torch.cuda.OutOfMemoryError:

@@ -253,7 +253,7 @@ class PoolStorage:
 
     # --- internals -------------------------------------------------------------------------------------------------
     def _mark(self, mesh: Mesh, keys: Sequence[bytes], first_page: str) -> None:
-        mesh._mark_pages(keys, self._backend.salts.mark_of(first_page))  # noqa: SLF001 - no public API
+        mesh.connector.mark_pages(keys, self._backend.salts.mark_of(first_page))
 
     def _put(
         self,

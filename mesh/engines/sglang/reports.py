@@ -327,7 +327,7 @@ class Reporter:
         chains = {space_id: list(map(shard.key_of, names)) for space_id, shard in by_id.items()}
 
         with self._link.use() as mesh:
-            mesh._report_prompt(request.tag, tokens, chains)  # noqa: SLF001 - no public API
+            mesh.connector.report_prompt(request.tag, tokens, chains)
 
     def _report_request(self, request: StartedRequest, names: list[str], space: Namespace, pool: PoolStorage) -> None:
         tokens = len(request.prompt.tokens)

@@ -197,7 +197,7 @@ class ChatServer:
 
         chains = {self._space.id_bytes: self._space.chain(job.tokens)}
         with contextlib.suppress(KVMeshError), self._link.use(has_reply=False) as mesh:
-            mesh._report_prompt(job.tag, len(job.tokens), chains)  # noqa: SLF001 - no public API
+            mesh.connector.report_prompt(job.tag, len(job.tokens), chains)
 
     def _uncached_tokens(self, tokens: list[int]) -> int:
         chain = self._space.chain(tokens)

@@ -14,6 +14,7 @@ from kvmesh.agent.kv_events.gpu_cache import GpuChange
 from kvmesh.agent.store.chunk import Chunk
 from kvmesh.base.errors import CallerError
 from kvmesh.client import connection
+from kvmesh.client.connector_calls import ConnectorCalls
 from kvmesh.client.mesh import Mesh
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import salted
@@ -66,7 +67,14 @@ def test_cpu_cost_of_requests_and_status_views_does_not_grow_with_salt_count(age
         mesh.lookup(new := user(-end), keys := chain(0, 2, new), decides=True)
         mesh.report_request(new, [keys], prompt_tokens=9)
         mesh.inspect(store(mesh, new))
-        mesh.peers_prefill_rate(new), mesh._model_spaces("m", "r"), mesh.map(), mesh.nodes(), mesh.top(), mesh.stats()
+        (
+            mesh.peers_prefill_rate(new),
+            mesh.connector.model_spaces("m", "r"),
+            mesh.map(),
+            mesh.nodes(),
+            mesh.top(),
+            mesh.stats(),
+        )
         agents.run(Overview(agent.node.views, agent.node.health, agent.node.discovery).document())
         agents.do(profile.disable)
         calls.append(sum(entry.callcount for entry in profile.getstats()))
@@ -217,7 +225,7 @@ def failing(calls):
 
 def test_failed_lookup_of_other_tp_sizes_keeps_the_cache_hit_and_is_not_retried(agents, engine, monkeypatch):
     agents.start("a")
-    monkeypatch.setattr(Mesh, "_model_spaces", failing(calls := []))
+    monkeypatch.setattr(ConnectorCalls, "model_spaces", failing(calls := []))
     loaded(engine("a", 8), "")
     second = engine("a", 8)
     assert ([loaded(second, "", tokens) for tokens in (97, 121)], len(calls)) == ([80, 96], 2)

@@ -9,7 +9,7 @@ import kvmesh
 from kvmesh.agent.fetch import fetcher
 from kvmesh.agent.sessions import listener
 from kvmesh.base import limits_reached
-from kvmesh.client import engine_client
+from kvmesh.client import connector_calls
 from kvmesh.engines.vllm.scheduler.lookup import key_cache, lookups
 from kvmesh.engines.vllm.scheduler.saving import saves
 from kvmesh.node.web.metrics import exposition_text
@@ -77,7 +77,7 @@ def test_overlong_prompt_is_cached_up_to_the_chunk_limit(start, fake_mesh, monke
 
 def test_request_report_exceeding_the_key_limit_reaches_the_agent_in_full(agents):
     agent, prompt = agents.start("a"), long_prompts.chains(1_000_000, ranks=5 * long_prompts.TP)
-    assert sum(map(len, prompt)) > engine_client.REPORT_KEYS_MAX
+    assert sum(map(len, prompt)) > connector_calls.REPORT_KEYS_MAX
     mesh, requested = agents.mesh("a"), []
     agent.held.requested = lambda chain, **_: requested.append(list(chain.keys))
     long_prompts.report(mesh, prompt)

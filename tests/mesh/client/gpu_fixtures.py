@@ -54,13 +54,13 @@ def cache_of(layers, heads, blocks=17, size=512):
 
 
 def pinned_of(mesh):
-    with mesh._connection() as connection:
+    with mesh._pool.borrow() as connection:
         return connection.arenas.pinned
 
 
 def regions_in_use(mesh, path):
     """Copy each `STEP` of the arena to the GPU through `path`, and count those that were copied as pinned memory."""
-    with mesh._connection() as connection:
+    with mesh._pool.borrow() as connection:
         regions = cuda.flat_bytes(connection.arenas.writable).split(STEP)
     on_gpu = GpuTensor(torch.empty(STEP, dtype=torch.uint8), path.device.index)
     copies_before = late_gpu.runtime.pinned_copies

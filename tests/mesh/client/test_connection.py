@@ -21,7 +21,7 @@ from kvmesh import aio
 from kvmesh.agent import agent
 from kvmesh.agent.sessions import open_gets
 from kvmesh.base.limits import CLIENT_CONNECTIONS_MAX
-from kvmesh.client import agent_client, connection
+from kvmesh.client import connection, pool
 from kvmesh.client.connection import AgentSocket
 from kvmesh.client.leases import HitLeases
 from kvmesh.protocol import messages as protocol
@@ -91,8 +91,8 @@ def test_request_timeout_does_not_release_leases_of_live_tensor_views(
 
         agents._loop.call_soon_threadsafe(stop)
         stopped.wait(10)
-        monkeypatch.setattr(agent_client, "CLIENT_REPLY_GRACE_S", 0.0)
-        monkeypatch.setattr(mesh, "_timeout_s", 0.05)
+        monkeypatch.setattr(pool, "CLIENT_REPLY_GRACE_S", 0.0)
+        monkeypatch.setattr(mesh._pool, "_timeout_s", 0.05)
         with pytest.raises(kvmesh.AgentUnavailableError, match="did not respond"):
             mesh.nodes()
         go_on.set()

@@ -222,7 +222,7 @@ def test_unregistered_chunks_leave_the_others_of_their_batch_pinned(mesh, runtim
     path = cuda.CopyPath(torch.device("cuda", 3), STEP)
     mesh.start_pinning(path, wait=True)
 
-    with mesh._connection() as connection:
+    with mesh._pool.borrow() as connection:
         chunks = cuda.flat_bytes(connection.arenas.writable).split(STEP)
     batch = [chunks[index] for index in (3, 24, 23, 0)]
     content = random_bytes(4 * STEP)
@@ -418,7 +418,7 @@ def test_copy_self_test_is_retried_after_full_arena_or_engine_sleep(mesh, runtim
 
 
 def test_disconnect_during_self_test_frees_its_scratch_memory_in_the_arena(mesh, agents):
-    with mesh._connection() as connection:
+    with mesh._pool.borrow() as connection:
         connection.call(kvmesh.protocol.messages.ScratchRequest(5, STEP), timeout_s=5)
     other = agents.mesh("a")
     assert other.stats()["store"]["used_bytes"] == STEP

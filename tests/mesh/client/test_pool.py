@@ -39,11 +39,11 @@ def test_dead_clients_reservation_is_freed_even_if_its_forked_child_is_alive(age
         os.read(near, 1)  # keep the child alive during the parent's checks
         os._exit(0)
     try:
-        with mesh._connection(SPACE) as held:
+        with mesh._pool.borrow(SPACE) as held:
             request = protocol.ReserveRequest(
                 held.next_id(), SPACE.digest[:16], pack_keys(chain_of(SPACE, 1)), bytes(32), False, None
             )
-            mesh._call(held, request, protocol.ReserveReply)
+            mesh._pool.call(held, request, protocol.ReserveReply)
             assert agents.do(a.store.stats).reserved_chunks == 1
             os.close(held._socket.detach())  # as the kernel does for a process that it kills
             agents.wait_for(lambda: a.store.stats().reserved_chunks == 0)

@@ -113,7 +113,7 @@ class CachingEngine(StubEngine):
             return
         if tag is not None:
             by_id = {space.id_bytes: keys for space, keys in chains.items()}
-            self.mesh._report_prompt(tag, tokens, by_id, is_prefill=self.role == "prefill")
+            self.mesh.connector.report_prompt(tag, tokens, by_id, is_prefill=self.role == "prefill")
 
         space = next(iter(chains))
         engine_tokens = self.served[-1].cached_chunks * CHUNK

@@ -48,7 +48,7 @@ class Client:
         return False
 
     def put(self, keys, space=SPACE):
-        with self.mesh._connection(space) as connection:
+        with self.mesh._pool.borrow(space) as connection:
             offsets = self.mesh._reserve(connection, space, keys, pin=False, ttl_s=None, label="", beside=())
             for key, offset in zip(keys, offsets, strict=True):
                 assert offset >= 0, "the agent refuses a chunk"

@@ -31,7 +31,7 @@ class SaveCheck:
     def raise_if_purged(self, mesh: Mesh, scope: Scope, usage: Usage, position: tuple[int, int]) -> None:
         """`position`: `EnginePurges.position` when the save was planned. If that is of another agent, all purges since
         this worker's last check count, which may cost one save. Raises `KVMeshError`."""
-        if position[0] != mesh._agent_epoch:  # noqa: SLF001 - no public API
+        if position[0] != mesh.connector.agent_epoch:
             position = self._position
 
         tombstones, self._position = _read_log(mesh, position)
@@ -49,7 +49,7 @@ class BlockSaveCheck:
 
     def raise_if_purged(self, mesh: Mesh, followed: Followed | None) -> None:
         """A purge of any model or tenant counts, until the scheduler has it. Raises `KVMeshError`."""
-        if followed is None or followed.epoch == mesh._agent_epoch:  # noqa: SLF001 - no public API
+        if followed is None or followed.epoch == mesh.connector.agent_epoch:
             return
 
         new, self._position = _read_log(mesh, self._position)

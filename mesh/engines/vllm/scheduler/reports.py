@@ -321,10 +321,10 @@ class Reporter:
         if isinstance(report, Keeping):
             send_keeping(mesh, report)
         elif isinstance(report, TaggedRequest):
-            mesh._report_prompt(report.tag, report.tokens, report.chains, is_prefill=report.is_prefill)  # noqa: SLF001
+            mesh.connector.report_prompt(report.tag, report.tokens, report.chains, is_prefill=report.is_prefill)
         elif isinstance(report, EndedPrefill):
             for node in report.nodes:
-                mesh._end_handover(node, report.id, report.end)  # noqa: SLF001 - no public API
+                mesh.connector.end_handover(node, report.id, report.end)
         elif isinstance(report, EngineReport):
             self._send_load(mesh, report)
         else:
@@ -410,7 +410,7 @@ class Reporter:
         if space is None or (has_rate and self._rate.has_own_slowdown) or time.monotonic() < self._ask_peers_at:
             return
 
-        self._rate.assume(*mesh._peers_prefill_cost(space))  # noqa: SLF001 - no public API
+        self._rate.assume(*mesh.connector.peers_prefill_cost(space))
         interval_s = PEERS_SLOWDOWN_INTERVAL_S if has_rate else PEERS_RATE_INTERVAL_S
         self._ask_peers_at = time.monotonic() + interval_s
 

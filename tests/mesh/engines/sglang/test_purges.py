@@ -9,6 +9,7 @@ import pytest
 from torch.distributed import HashStore
 
 from kvmesh.base.errors import KVMeshError
+from kvmesh.client.connector_calls import ConnectorCalls
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.sglang import labels, pool_storage, purges, ranks, reports
 from kvmesh.keys.descriptions import tag_of
@@ -189,8 +190,9 @@ def test_purged_request_sends_no_label_mark_or_tag(host, monkeypatch):
     engine.wait_for_reports()
     host.purge("label", "acme")
     calls = []
-    for name in ("keep", "_mark_pages", "_report_prompt", "report_request"):
-        monkeypatch.setattr(Mesh, name, lambda *_, name=name, **__: calls.append(name))
+    for name in ("keep", "mark_pages", "report_prompt", "report_request"):
+        owner = Mesh if hasattr(Mesh, name) else ConnectorCalls
+        monkeypatch.setattr(owner, name, lambda *_, name=name, **__: calls.append(name))
 
     prompt = engine.hooks._known[request].prompt
     engine.storage._reporter.send(reports.TaggedRequest(prompt, PromptTag(b"t" * 12)))  # it was still queued
@@ -203,7 +205,7 @@ def test_purged_request_sends_no_label_mark_or_tag(host, monkeypatch):
     new.routing_key = with_tag("", PromptTag(b"t" * 12))
     engine.start(new)
     engine.wait_for_reports()
-    assert set(calls) == {"keep", "_mark_pages", "_report_prompt", "report_request"}
+    assert set(calls) == {"keep", "mark_pages", "report_prompt", "report_request"}
 
 
 @pytest.mark.parametrize("saving_rank", [0, 1])

@@ -489,7 +489,7 @@ def test_short_chunks_of_a_tail_are_saved_and_loaded_in_one_batch_each(agents):
 def test_adjacent_chunks_take_one_copy_unless_a_registered_region_ends_between_them(agents, monkeypatch):
     monkeypatch.setattr(cuda, "STEP_BYTES", 1000)
     agents.start("a")
-    with agents.mesh("a")._connection() as connection:
+    with agents.mesh("a")._pool.borrow() as connection:
         pinned = connection.arenas.pinned
 
     host = cuda._pieces(pinned, [(0, 400), (400, 400), (800, 400), (1200, 400), (1700, 100), (1600, 100)])

@@ -79,7 +79,7 @@ def test_handover_waits_end_when_prefills_fail(pair, cause, ends):
         if cause == "abort":
             pair.a.abort(prefill(pair, text(20, name), name))
         elif cause == "router":
-            pair.agents.mesh("b")._end_handover("a", name, "failed")
+            pair.agents.mesh("b").connector.end_handover("a", name, "failed")
     if cause == "drain":
         pair.agents.mesh("a").drain(timeout_s=5)
     elif cause == "stop":

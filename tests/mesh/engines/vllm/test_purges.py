@@ -146,7 +146,7 @@ def test_worker_follows_an_agent_that_has_no_report_of_the_engine(start, fake_me
     fake_mesh.record_purge("label", "acme")
     engine = start(shares=False)
     monkeypatch.setattr(engine.purges, "poll", lambda: None)
-    fake_mesh._agent_epoch = 2
+    fake_mesh.connector.agent_epoch = 2
 
     engine.ask_as("acme", text(CHUNK + 1), 2 * CHUNK)
     engine.step_until(lambda: fake_mesh.chunks and not engine.planner.has_active_saves)

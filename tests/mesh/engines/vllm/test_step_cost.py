@@ -123,7 +123,7 @@ def test_engine_does_not_busy_wait_for_its_agent(agents, monkeypatch):
     with link.connect_to(agents.mesh("a").socket)() as mesh:
         spins = []
         monkeypatch.setattr(connection._spin_wait, "wait", lambda *_: spins.append(1))
-        with mesh._connection():  # so that a second connection is opened
+        with mesh._pool.borrow():  # so that a second connection is opened
             mesh._pool.put_back(mesh._pool.take())
         spins.clear()  # handshakes do not matter
 

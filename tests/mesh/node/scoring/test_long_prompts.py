@@ -75,7 +75,7 @@ def test_new_engine_adopts_the_prefill_cost_of_its_peers(agents):
     peer.tell_load(0, own.prefill_tokens_per_s, report=own)
 
     mesh = agents.mesh("b")
-    wait_until(lambda: mesh._peers_prefill_cost(SPACE) == pytest.approx(COST), 10, "it has the cost")
+    wait_until(lambda: mesh.connector.peers_prefill_cost(SPACE) == pytest.approx(COST), 10, "it has the cost")
     assert mesh.peers_prefill_rate(SPACE) == own.prefill_tokens_per_s
 
 

@@ -214,7 +214,7 @@ class LookupClient:
             chains.append(RequestChain(keys, [*range(len(keys))] if is_checkpoint else None))
             if lookup.tail_chunks:
                 chains.append(RequestChain(_needed_tail(lookup, cache, source).keys))
-        mesh._report_waiting(chains)  # noqa: SLF001 - no public API
+        mesh.connector.report_waiting(chains)
 
     def prefetch(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Prefetch the chunks that this node's workers will load. Byte ranges of chunks cannot be prefetched."""
@@ -348,7 +348,7 @@ class LookupClient:
         until, sizes = self._tp_sizes.get(common, (now, set()))
         if now >= until:
             try:
-                spaces = mesh._model_spaces(space.model, space.revision)  # noqa: SLF001 - no public API
+                spaces = mesh.connector.model_spaces(space.model, space.revision)
                 shards = [known.get("shard") for known in spaces if common_fields(known) == common]
                 sizes = {shard[1] for shard in shards if isinstance(shard, list) and len(shard) == 2}
                 self._sizes_outage.succeeded()

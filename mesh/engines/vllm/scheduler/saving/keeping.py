@@ -69,7 +69,7 @@ def send_keeping(mesh: Mesh, report: Keeping) -> None:
     for kept in report.chains:
         for chain in (kept.whole, *map(RequestChain, kept.tails)):
             if chain.keys:
-                mesh._keep_chain(  # noqa: SLF001 - no public API
+                mesh.connector.keep_chain(
                     chain, hint.keep_s, until_used=hint.until_used, label=hint.label, prompt_end=report.prompt_end
                 )
 
@@ -80,4 +80,4 @@ def _release(mesh: Mesh, chains: Sequence[KeptChain]) -> None:
         keys = list(dict.fromkeys(key for chain in (whole.keys, *tails) for key in chain))[:CHAIN_CHUNKS_MAX]
         beside = () if whole.checkpoints is None else chains[0].whole.keys
         if keys:
-            mesh._keep_chain(RequestChain(keys, whole.checkpoints), 0, beside=beside)  # noqa: SLF001 - no public API
+            mesh.connector.keep_chain(RequestChain(keys, whole.checkpoints), 0, beside=beside)
