@@ -8,7 +8,6 @@ import json
 import sys
 import zlib
 from collections.abc import Sequence
-from dataclasses import MISSING, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -109,47 +108,20 @@ def _decoded(data: bytes) -> str:
 
 
 def read_space(path: Path) -> Namespace:
-    """The namespace in a SPACE.json. Raises `NamespaceError` with the unknown, missing or invalid fields."""
-    from kvmesh.keys.namespace import Namespace, TensorSpec
+    """The namespace in a SPACE.json. Raises `NamespaceError` with the unknown, missing or invalid field."""
+    from kvmesh.keys.descriptions import namespace_from_json
 
     document = _json(read_bytes(path, flag="--space"), f"--space {path}")
-    if not isinstance(document, dict):
-        raise NamespaceError(f"--space {path} must be a JSON object with the fields of kvmesh.Namespace")
-
-    names = [field.name for field in fields(Namespace)]
-    unknown = [name for name in document if name not in names]
-    if unknown:
-        raise NamespaceError(f"--space {path}: unknown {_fields(unknown)}; a namespace has {', '.join(names)}")
-
-    required = [
-        field.name for field in fields(Namespace) if field.default is MISSING and field.default_factory is MISSING
-    ]
-    missing = [name for name in required if name not in document]
-    if missing:
-        raise NamespaceError(f"--space {path}: missing {_fields(missing)}")
-
     try:
-        tensors = {name: TensorSpec(**spec) for name, spec in _tensor_specs(document.get("tensors", {})).items()}
-        return Namespace(**{**document, "tensors": tensors})
+        return namespace_from_json(json.dumps(document).encode())
     except NamespaceError as error:
         raise NamespaceError(f"--space {path}: {error}") from None
 
 
-def _tensor_specs(value: Any) -> dict[str, dict[str, Any]]:
-    """Convert the `tensors` field of a namespace file to `TensorSpec` keyword arguments, by tensor name."""
-    if not isinstance(value, dict):
-        raise NamespaceError('field \'tensors\' must be an object: {"NAME": {"dtype": …, "shape": […]}, …}')
-
-    specs: dict[str, dict[str, Any]] = {}
-    for name, spec in value.items():
-        if not isinstance(spec, dict) or set(spec) != {"dtype", "shape"} or not isinstance(spec["shape"], list):
-            raise NamespaceError(f'tensor {name!r} must be {{"dtype": …, "shape": […]}}, not {json.dumps(spec)}')
-        specs[name] = {"dtype": str(spec["dtype"]), "shape": tuple(spec["shape"])}
-    return specs
-
-
 def read_tokens(path: Path) -> list[int]:
     """The token ids in a JSON file, or on stdin for ``-``. Their range is checked later, when the keys are computed."""
+    import msgspec
+
     if path == STDIN:
         data = sys.stdin.buffer.read()
         source = "the tokens on stdin"
@@ -157,13 +129,10 @@ def read_tokens(path: Path) -> list[int]:
         data = read_bytes(path, flag="--tokens")
         source = f"--tokens {path}"
 
-    document = _json(data, source)
-    if not isinstance(document, list):
-        raise SettingsError(f"{source} must be a JSON list of token ids, for example [1, 2, 3]")
-    for index, token in enumerate(document):
-        if type(token) is not int:  # not isinstance(): bool is a subclass of int
-            raise SettingsError(f"{source}: {json.dumps(token)} at position {index} is not a token id: use integers")
-    return document
+    try:
+        return msgspec.convert(_json(data, source), list[int])
+    except msgspec.ValidationError as error:
+        raise SettingsError(f"{source} must be a JSON list of token ids, for example [1, 2, 3]: {error}") from None
 
 
 def read_space_and_chain(tokens: Path, space: Path) -> tuple[Namespace, list[bytes]]:
@@ -239,8 +208,3 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _no_number(word: str) -> Any:
     raise ValueError(f"{word} is not a number")
-
-
-def _fields(names: Sequence[str]) -> str:
-    noun = "fields" if len(names) > 1 else "field"
-    return f"{noun} {', '.join(map(repr, names))}"

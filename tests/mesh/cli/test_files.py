@@ -35,15 +35,16 @@ def test_space_json_file_is_parsed_into_a_namespace(tmp_path: Path):
 @pytest.mark.parametrize(
     ("document", "sentence"),
     [
-        ({**SPACE, "modle": "m", "x": 1}, "unknown fields 'modle', 'x'; a namespace has model, revision"),
-        ({"model": "m", "dtype": "float32"}, "missing fields 'revision', 'layers', 'kv_heads', 'head_dim'"),
-        ({**SPACE, "layers": "1"}, "'layers' must be a positive integer"),
-        ({**SPACE, "shard": 1}, "'shard' must be (rank, size)"),
-        ({**SPACE, "tensors": []}, "'tensors' must be an object"),
-        ({**SPACE, "tensors": {"k": {"dtype": "int8"}}}, "tensor 'k' must be"),
-        ({**SPACE, "tensors": {"k": {"dtype": "int8", "shape": ["1"]}}}, "must be one or more positive sizes"),
+        ({**SPACE, "modle": "m", "x": 1}, "unknown field `modle`"),
+        ({"model": "m", "dtype": "float32"}, "missing required field `revision`"),
+        ({**SPACE, "layers": "1"}, "Expected `int`, got `str` - at `$.layers`"),
+        ({**SPACE, "shard": 1}, "got `int` - at `$.shard`"),
+        ({**SPACE, "tensors": []}, "Expected `object`, got `array` - at `$.tensors`"),
+        ({**SPACE, "tensors": {"k": {"dtype": "int8"}}}, "missing required field `shape`"),
+        ({**SPACE, "tensors": {"k": {"dtype": "int8", "shape": [0]}}}, "must be one or more positive sizes"),
         ({**SPACE, "tensors": {"k": {"dtype": "int3", "shape": [1]}}}, "dtype 'int3' is not known"),
-        ([], "must be a JSON object"),
+        ({**SPACE, "tensors": {"k": {"dtype": "int8", "shape": [1], "x": 1}}}, "unknown field `x`"),
+        ([], "Expected `object`, got `array`"),
         ("{", "is not JSON"),
         (" ", "is not JSON: it is empty"),
         (json.dumps(SPACE)[:-1] + ', "layers": 9}', "field 'layers' is given twice"),
@@ -71,11 +72,13 @@ def test_tokens_come_from_a_file_or_stdin(tmp_path: Path, monkeypatch: pytest.Mo
         read_tokens(tmp_path / "none.json")
 
 
-@pytest.mark.parametrize(("token", "shown"), [(True, "true"), (None, "null"), (1.5, "1.5"), ("7", '"7"'), ([1], "[1]")])
+@pytest.mark.parametrize(
+    ("token", "shown"), [(True, "bool"), (None, "null"), (1.5, "float"), ("7", "str"), ([1], "array")]
+)
 def test_invalid_token_id_is_named_with_position(tmp_path: Path, token: Any, shown: str):
     with pytest.raises(SettingsError) as caught:
         read_tokens(written(tmp_path, [5, token]))
-    assert f"{shown} at position 1 is not a token id" in str(caught.value)
+    assert f"got `{shown}` - at `$[1]`" in str(caught.value)
 
 
 def test_files_may_have_a_byte_order_mark(tmp_path: Path):
