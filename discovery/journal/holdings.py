@@ -125,8 +125,8 @@ class Holdings:
         """Record chunks that lose their last copy in the log of `peers`, the index of the other nodes. Valid only if
         this node's index is private to it."""
         self._index.departures = peers.departures
-        self._index.is_shared_elsewhere = peers.shares
-        peers.is_shared_elsewhere = self._index.shares
+        self._index.others = peers
+        peers.others = self._index
 
     def close(self) -> None:
         """Remove the node from the index. Do not use this object afterwards."""

@@ -80,8 +80,8 @@ class ChunkIndex:
         """The size of the index, in (chunk, holder) pairs."""
         self.departures: DepartureLog | None = None
         """Where to record each chunk that loses its last fetchable (RAM or disk) copy; None to record nothing."""
-        self.is_shared_elsewhere: Callable[[bytes], bool] = lambda _key: False
-        """Whether a node outside this index has a fetchable copy. A process has its own chunks in a separate index."""
+        self.others: ChunkIndex | None = None
+        """The index of the remaining nodes. A process has its own chunks in one index, and its peers' in another."""
 
         self._equal: dict[HolderMasks, HolderMasks] = {}
         self._names: dict[int, str] = {}
@@ -181,7 +181,7 @@ class ChunkIndex:
             former = self._former_holder(copies)
             if copies.shared & node:
                 self.departures.add(keys, name, DepartureCause.EVICTED, is_time_known=is_time_known)
-                last_copies = len(keys) - sum(map(self.is_shared_elsewhere, keys))
+                last_copies = len(keys) - (0 if self.others is None else sum(map(self.others.shares, keys)))
                 self.departures.count_evicted(last_copies * copies.size_bytes)
             elif former is not None:
                 self.departures.add(keys, *former)

@@ -18,7 +18,7 @@ import os
 import resource
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict
 from pathlib import Path
@@ -102,8 +102,9 @@ class Agent:
     reports: AgentReports
     relays: RelayTable
 
-    def __init__(self, settings: AgentSettings, arena: Arena) -> None:
+    def __init__(self, settings: AgentSettings, arena: Arena, on_drained: Callable[[], None]) -> None:
         self.settings = settings
+        self._on_drained = on_drained
         self.arena = arena
         self.epoch = epoch_now()
         self.journal = Journal(settings.name, self.epoch)
@@ -128,7 +129,7 @@ class Agent:
             self.store.retention.labels,
             self.tenants.recount,
         )
-        self.held = HeldChunks(self.store, self.disk, self._provenance)
+        self.held = HeldChunks(self.store, self.disk, self._provenance, lambda keys: self.fetcher.cancel(keys))
         self.catalog = NamespaceCatalog(self.journal, self.held, self.disk)
         self.journal_writer = JournalWriter(self.journal, self.catalog.base_of, self._on_corrupt)
         self.inspector = Inspector(self.store, arena)
@@ -139,6 +140,7 @@ class Agent:
         self.prompts = ReportedPrompts(self.epoch)
         self.usage = Usage(is_cached=self._is_cached, base_of=self.catalog.base_of)
         self._gpu_copies = GpuCopies()
+        self._is_listening = False
         self._placement_warning: PlacementWarning | None = None
         self._refused_clients = Counter(version=0, user=0)
 
@@ -239,6 +241,7 @@ class Agent:
             open_transport,
             attach,
             last_stack,
+            fault=lambda: self.listener.fault if self._is_listening else "",
         )
 
         self.engine_events = EngineEvents(
@@ -260,7 +263,7 @@ class Agent:
         await self.node.discovery.start()
         await self.purges.hear_peers()
         self.listener.start()
-        self.node.fault = lambda: self.listener.fault
+        self._is_listening = True
 
     async def sweep(self) -> None:
         """Remove expired chunks and leases, and unused namespaces. Never returns."""
@@ -312,7 +315,17 @@ class Agent:
     def _new_disk_tier(self, user: DiskUser) -> DiskTier:
         settings = self.settings
         disks = [
-            Disk(*parse_disk(spec), self.store.retention, settings.keep_share, self._shares, user)
+            Disk(
+                *parse_disk(spec),
+                self.store.retention,
+                settings.keep_share,
+                self._shares,
+                user,
+                on_change=self._on_disk,
+                before_eviction=lambda victim, key: self.adopter.displacement.evicting(victim, key),
+                on_out=lambda disk: self.disk.withdraw(disk),
+                members=lambda: self.purges.custodies.members(),
+            )
             for spec in settings.disks
         ]
         writes_all = settings.disk_write == "all" or settings.is_cache_node  # no engine requests a cache node's chunks
@@ -323,7 +336,15 @@ class Agent:
     def _attach(self, source: StoreSource, node: MeshProcess) -> AgentRole:
         """Build `network`, once the node has its transport and discovery. Adds the agent's queries."""
         network = NetworkParts(
-            node, self.settings, self.arena, self.store, self.disk, self.held, self.catalog, self.engines
+            node,
+            self.settings,
+            self.arena,
+            self.store,
+            self.disk,
+            self.held,
+            self.catalog,
+            self.engines,
+            self._on_drained,
         )
         self.network = network
         self._flights = network.fetcher.flights
@@ -366,6 +387,7 @@ class Agent:
             usage=self.usage,
             tenants=self.tenants,
             purger=self.purges.purger,
+            on_put=self.network.link_probe.on_put,
             gpu_copies=self._gpu_copies,
             refused_clients=self._refused_clients,
         )
@@ -463,10 +485,13 @@ def _space_in(path: Path | None) -> Namespace | None:
 
 
 @contextlib.asynccontextmanager
-async def open_agent(settings: AgentSettings, open_transport: OpenTransport | None = None) -> AsyncIterator[Agent]:
+async def open_agent(
+    settings: AgentSettings, open_transport: OpenTransport | None = None, on_drained: Callable[[], None] = lambda: None
+) -> AsyncIterator[Agent]:
     """Run an agent on the current event loop for the duration of the `async with` block.
 
     `open_transport`: defaults to the transport backends named in `settings`.
+    `on_drained`: called when ``kvmesh drain`` is done, so that the process exits.
     """
     if open_transport is None:
         open_transport = functools.partial(backends.open_transport, transports=settings.transports, nixl=settings.nixl)
@@ -475,7 +500,7 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
     async with AsyncExitStack() as stack:
         arena = Arena.create(page_aligned(settings.memory_bytes), huge_pages=settings.huge_pages)
         stack.callback(arena.close)
-        agent = Agent(settings, arena)
+        agent = Agent(settings, arena, on_drained)
         _place_arena(agent)
         await agent.open(stack, open_transport)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import random
 import time
+from collections.abc import Callable
 from typing import Any
 
 from kvmesh.agent.disk.tier import DiskTier, WithDisk
@@ -44,7 +45,7 @@ from kvmesh.protocol.responses.agent_stats import OWN_DISK, PathRow, SharingStat
 
 
 class NetworkParts:
-    """The parts of one agent that talk to peers. The constructor also sets the hooks of `held` that need them."""
+    """The parts of one agent that talk to peers."""
 
     def __init__(
         self,
@@ -56,6 +57,7 @@ class NetworkParts:
         held: HeldChunks,
         catalog: NamespaceCatalog,
         engines: EngineLoads,
+        on_drained: Callable[[], None],
     ) -> None:
         self.node = node
         self._catalog = catalog
@@ -66,6 +68,7 @@ class NetworkParts:
 
         self.zones = Zones(discovery)
         disk.cluster = discovery.map
+        held.peers = PeerLabels(store.retention, discovery, transport.call)
         self.directory = Directory(discovery, transport.call, disk)
         self.fetcher = Fetcher(
             store,
@@ -78,12 +81,9 @@ class NetworkParts:
             clock=time.monotonic,
             referrals=Referrals(discovery, transport.call, transport.backend),
             named=self.directory,
+            on_peer_read=held.peers.reading,
         )
         self.misses = MissReasons(discovery, self.directory.named, catalog.base_of)
-        held.on_delete = self.fetcher.cancel
-
-        held.peers = PeerLabels(store.retention, discovery, transport.call)
-        self.fetcher.reads.on_peer_read = held.peers.reading
 
         self.adopter = Adopter(settings, store, disk, held, self.fetcher, self.directory, catalog.adopt)
         new_drain = functools.partial(Drain, discovery, transport.call, store, disk, held, catalog.description)
@@ -96,11 +96,18 @@ class NetworkParts:
             is_stopping=lambda: self.adopter.is_stopping,
         )
 
-        self.leaving = Leaving(store, disk, self.fetcher, self.adopter, new_drain, held.hottest)
-        self.leaving.on_draining = held.handovers.drain
+        self.leaving = Leaving(
+            store,
+            disk,
+            self.fetcher,
+            self.adopter,
+            new_drain,
+            held.hottest,
+            on_draining=held.handovers.drain,
+            on_drained=on_drained,
+        )
         self.spiller = Spiller(store, held, discovery, transport.call, catalog.description)
         self.link_probe = LinkProbe(discovery, transport, store, arena, self.fetcher.reads.rates, self._wants_probe)
-        held.on_put = self.link_probe.on_put
 
     def add_queries(self, table: QueryTable, relays: RelayTable) -> None:
         """Have `table` answer the queries with which nodes move chunks."""

@@ -30,9 +30,8 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
     """Run an agent until SIGTERM, SIGINT or a drain. Raises `SettingsError` if it cannot listen or has no memory."""
 
     async def main(stopping: asyncio.Event, report_ready: Ready) -> None:
-        async with open_agent(settings) as agent:
+        async with open_agent(settings, on_drained=stopping.set) as agent:
             report_ready(agent.facts())
-            agent.leaving.on_drained = stopping.set
             tasks: list[asyncio.Task[Any]] = []
             if not settings.huge_pages:  # huge pages are already allocated
                 tasks.append(asyncio.create_task(_preallocate(agent.arena, agent.warn_of_placement)))

@@ -55,7 +55,6 @@ class PurgeParts:
         self.custodies = DiskCustodies(disks, node.purges, node.discovery, are_ephemeral=are_ephemeral)
         self.steps = AgentSteps(held, self.purger, self.custodies, followers.lagging, tenant_names)
         for disk in disks:
-            disk.members = self.custodies.members
             disk.is_held_back = True
 
     def add_queries(self, table: QueryTable) -> None:

@@ -135,14 +135,14 @@ class WatchedDisk:
         agents.wait_for(lambda: not agent.disk.opening)
         (disk,) = agent.disk.disks
         self.has = agent.held.get
-        on_change = disk.on_change
+        on_change = disk._on_change
 
         def changed(chunks, is_admitted):
             for chunk in chunks:
                 (self._admitted if is_admitted else self._evicted)(chunk)
             on_change(chunks, is_admitted)
 
-        disk.on_change = changed
+        disk._on_change = changed
 
     def _admitted(self, chunk):
         self.faults["tails"] += chunk.size_bytes < self._attention_bytes

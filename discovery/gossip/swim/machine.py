@@ -74,7 +74,12 @@ class Swim:
     ) -> None:
         node = SwimNode(own.node, own.endpoint, own.meta, own.versions, own.incarnation, ALIVE, 0.0, 0.0)
         self._context = SwimContext(node, profile, random, app, packet_overhead_bytes)
-        self._merger = StateMerger(self._context)
+        self._merger = StateMerger(
+            self._context,
+            on_suspicion=lambda suspect, suspicion: self._prober.on_suspicion(suspect, suspicion),
+            on_namesake=lambda now: self._push_pull.repair_soon(now),
+            on_earlier_start=lambda address, now: self._prober.ping_namesake(address, now),
+        )
         self._push_pull = PushPullSync(self._context, self._merger, seeds, known)
         self._prober = Prober(self._context, self._merger, self._push_pull)
         self._app = app

@@ -84,13 +84,10 @@ class Prober:
         self._fallbacks_until = -NEVER
         self._suspect_pings: dict[int, tuple[SwimNode, Suspicion]] = {}
         """Unanswered pings to suspects, by sequence number."""
-        if context.profile.suspect_ping_interval_s:
-            merger.on_suspicion = self._on_suspicion
         self._namesake_pings: dict[int, Endpoint] = {}
         """Unanswered pings to addresses where another process may use this node's name, by sequence number."""
         self.namesake: Endpoint | None = None
         """The address of an older process with this node's name, for as long as it responds."""
-        merger.on_earlier_start = self._ping_namesake
         self._relays: dict[int, _Relay] = {}
         self._next_at = 0.0
 
@@ -256,7 +253,7 @@ class Prober:
 
     # --- name conflicts -------------------------------------------------------------------------------------------
 
-    def _ping_namesake(self, address: Endpoint, now: float) -> None:
+    def ping_namesake(self, address: Endpoint, now: float) -> None:
         """Ping an address to check whether an older process with this node's name still runs there.
 
         If two processes share a name, the newer one wins. To the newer process, gossip about the older one looks like
@@ -279,13 +276,15 @@ class Prober:
         if self.namesake is None or self.namesake in self._namesake_pings.values():  # the last ping got no ack
             self.namesake = None
         else:
-            self._ping_namesake(self.namesake, now)
+            self.ping_namesake(self.namesake, now)
             self._context.timers.call_at(now + self._context.profile.stream_timeout_s / 2, self._watch_namesake)
 
     # --- suspects -------------------------------------------------------------------------------------------------
 
-    def _on_suspicion(self, node: SwimNode, suspicion: Suspicion, _now: float) -> None:
-        self._context.timers.call_at(suspicion.half_time, partial(self._ping_suspect, node, suspicion))
+    def on_suspicion(self, node: SwimNode, suspicion: Suspicion) -> None:
+        """Begin to ping a suspect halfway through its suspicion, if the profile has such pings."""
+        if self._context.profile.suspect_ping_interval_s:
+            self._context.timers.call_at(suspicion.half_time, partial(self._ping_suspect, node, suspicion))
 
     def _ping_suspect(self, node: SwimNode, suspicion: Suspicion, now: float) -> None:
         """Ping a suspect directly until the suspicion ends, in case this node missed its refutation.

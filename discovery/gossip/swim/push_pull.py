@@ -91,7 +91,6 @@ class PushPullSync:
         self._retry_s = JOIN_RETRY_S
 
         self._repair_scheduled = False
-        merger.on_namesake = self._repair_soon
 
         self._was_alone = False
         """Whether this node had no live peer when the last join round began."""
@@ -272,7 +271,7 @@ class PushPullSync:
         )
         context.timers.call_at(now + interval_s, self._repair)
 
-    def _repair_soon(self, now: float) -> None:
+    def repair_soon(self, now: float) -> None:
         """Schedule an extra push/pull because another process seems to have this node's name.
 
         That process may be this node's own predecessor, which looks newer if the clock was set back across the restart.

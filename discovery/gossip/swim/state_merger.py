@@ -41,15 +41,22 @@ from kvmesh.discovery.limits import INCARNATION_MAX
 class StateMerger:
     """Applies claims about nodes to `SwimContext.table`, and refutes claims about this node."""
 
-    def __init__(self, context: SwimContext) -> None:
+    def __init__(
+        self,
+        context: SwimContext,
+        *,
+        on_suspicion: Callable[[SwimNode, Suspicion], None],
+        on_namesake: Callable[[float], None],
+        on_earlier_start: Callable[[Endpoint, float], None],
+    ) -> None:
+        """`on_suspicion`: a suspicion begins.
+        `on_namesake`: another process has this node's name, or had it and has not been declared dead yet.
+        `on_earlier_start`: a peer reports an older process with this node's name at another address. It may still run.
+        """
         self._context = context
-        self.on_suspicion: Callable[[SwimNode, Suspicion, float], None] = _ignore
-        """Called when a suspicion begins."""
-        self.on_namesake: Callable[[float], None] = _ignore
-        """Called when another process has this node's name, or had it and has not been declared dead yet."""
-        self.on_earlier_start: Callable[[Endpoint, float], None] = _ignore
-        """Called when a peer reports an older process with this node's name at another address. That process may still
-        be running."""
+        self._on_suspicion = on_suspicion
+        self._on_namesake = on_namesake
+        self._on_earlier_start = on_earlier_start
         self._own = context.own
         self._counters = context.counters
 
@@ -136,9 +143,9 @@ class StateMerger:
             if order is None or order >= 0:
                 self._counters.conflicts += 1
                 self._context.app.on_conflict(own, claim.endpoint)
-                self.on_namesake(now)
+                self._on_namesake(now)
                 return
-            self.on_earlier_start(claim.endpoint, now)
+            self._on_earlier_start(claim.endpoint, now)
 
         if claim.incarnation < own.incarnation:
             return
@@ -194,7 +201,7 @@ class StateMerger:
             now=now,
         )
         self._schedule_timeout(node, node.suspicion, now)
-        self.on_suspicion(node, node.suspicion, now)
+        self._on_suspicion(node, node.suspicion)
 
     def _schedule_timeout(self, node: SwimNode, suspicion: Suspicion, now: float) -> None:
         """Set a timer for the suspicion's deadline, unless an earlier one is pending, which will check again.
@@ -331,10 +338,6 @@ class StateMerger:
             node.meta = pushed.meta
             node.endpoint = Endpoint(pushed.ip, pushed.port)
             node.versions = pushed.versions
-
-
-def _ignore(*_: object) -> None:
-    pass
 
 
 def _is_compatible(versions: bytes) -> bool:

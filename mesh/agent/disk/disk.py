@@ -88,21 +88,24 @@ class Disk:
         keep_share: float = KEEP_SHARE_DEFAULT,
         shares: TenantShares | None = None,
         agent: DiskUser = NO_AGENT,
+        *,
+        on_change: Callable[[Sequence[Chunk], bool], None] = lambda _chunks, _admitted: None,
+        before_eviction: Callable[[Chunk, bytes], None] = lambda _victim, _key: None,
+        on_out: Callable[[Disk], None] = lambda _disk: None,
+        members: Callable[[], Members] = Members,
     ) -> None:
+        """`on_change` gets the chunks that were added to the disk (True) or removed from it (False). `before_eviction`:
+        see `Store`. `on_out`: the disk is taken out of service. `members`: what the agent knows of the cluster, to
+        find a slot."""
         self.path = path
         """For a slot, this ends with ``{slot}`` until one is taken."""
         self.is_slot = path.name == SLOT
         self.size_bytes = size_bytes // EXTENT_ALIGNMENT_BYTES * EXTENT_ALIGNMENT_BYTES
         self.loaded_bytes = 0
         self.counts: Counter[str] = Counter()
-        self.on_change: Callable[[Sequence[Chunk], bool], None] = lambda _chunks, _admitted: None
-        """Called with chunks that were added to the disk (True) or removed from it (False)."""
-        self.before_eviction: Callable[[Chunk, bytes], None] = lambda _victim, _key: None
-        """See `Store.before_eviction`."""
-        self.on_out: Callable[[], None] = lambda: None
-        """Called when the disk is taken out of service."""
-        self.members: Callable[[], Members] = Members
-        """What the agent knows of the cluster, to find a slot."""
+        self._on_change = on_change
+        self._before_eviction = before_eviction
+        self._members = members
         self.is_held_back = False
         """The disk neither serves nor takes chunks, because it has yet to apply the purge log."""
 
@@ -112,7 +115,7 @@ class Disk:
         self._shares = shares
         self.index = self._new_index()
         self.spare = SpareChunks()
-        self.health = DiskHealth(lambda: self.path, lambda: self.on_out(), self._why_taken)
+        self.health = DiskHealth(lambda: self.path, lambda: on_out(self), self._why_taken)
         self.spaces = SpaceDescriptions(lambda spaces: self.writer.submit(self._save_spaces, spaces))
 
         self.writer = DiskThreads(1, "kvmesh-disk-writes")
@@ -327,7 +330,7 @@ class Disk:
                 written.append(copy)
 
         self.spare.add(copy.key for copy in written if copy.key in spare)
-        self.on_change(written, True)
+        self._on_change(written, True)
         records.save(written)
         await asyncio.wrap_future(records.flush())
 
@@ -474,7 +477,7 @@ class Disk:
             keep_share=self._keep_share,
             retention=self._retention,
             order=order,
-            before_eviction=lambda victim, key: self.before_eviction(victim, key),  # it is set after the index
+            before_eviction=self._before_eviction,
         )
         index.add_owner(self)
         return index
@@ -497,7 +500,7 @@ class Disk:
 
     async def _open_and_read(self, index: Store) -> tuple[Volume, loading.Contents, dict[str, Any]]:
         """The disk's files, their contents, and the descriptions of their namespaces."""
-        opening = Opening(self.path, self.size_bytes, self._agent, self.writer, self.members, self.health.note_locked)
+        opening = Opening(self.path, self.size_bytes, self._agent, self.writer, self._members, self.health.note_locked)
         volume = self._volume = await opening.run()
         self.path = volume.path
         self.is_slot = volume.is_slot
@@ -641,7 +644,7 @@ class Disk:
             self._files.records.evicted(chunk)
 
         if self._removed is None:
-            self.on_change([chunk], False)
+            self._on_change([chunk], False)
         else:
             self._removed.append(chunk)
 
@@ -654,7 +657,7 @@ class Disk:
             yield
         finally:
             self._removed = outer
-            self.on_change(removed, False)
+            self._on_change(removed, False)
 
     def _save_spaces(self, spaces: dict[str, Any]) -> None:
         """Save the namespace descriptions, in the writer thread. Errors are only logged: they are just for display."""

@@ -107,9 +107,6 @@ class DiskTier:
         self._opening_changed = asyncio.Event()
         self.offloader = Offloader(disks, arena, store, self.is_storable)
         self._on_change = on_change
-        for disk in disks:
-            disk.on_change = on_change
-            disk.on_out = functools.partial(self._withdraw, disk)
 
         self._bringing: dict[bytes, asyncio.Task[None]] = {}
         self._arena = arena
@@ -365,7 +362,7 @@ class DiskTier:
             disk.index.order.update_tenants(held)
             self._on_change(held, True)
 
-    def _withdraw(self, disk: Disk) -> None:
+    def withdraw(self, disk: Disk) -> None:
         """Remove the chunks of a disk that is out of use from the peers' indexes."""
         chunks = list(disk.index.order.chunks.values())
 

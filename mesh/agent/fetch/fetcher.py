@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from kvmesh.agent.fetch.driver import FetchDriver, NamedHolders
 from kvmesh.agent.fetch.flights import Flight, FlightTable
 from kvmesh.agent.fetch.rates import RATE_LAPSE_S
-from kvmesh.agent.fetch.read import ReadRegistry
+from kvmesh.agent.fetch.read import OnPeerRead, ReadRegistry
 from kvmesh.agent.fetch.relay import Referrals
 from kvmesh.agent.fetch.survey import NO_SURVEY, HolderMap, Reach, Survey, Surveyor
 from kvmesh.agent.store.store import Owner, Store
@@ -80,13 +80,14 @@ class Fetcher:
         clock: Callable[[], float],
         referrals: Referrals | None = None,
         named: NamedHolders | None = None,
+        on_peer_read: OnPeerRead | None = None,
     ) -> None:
         """Construct on the event loop that will run it.
 
         `node`: the name of this node, which is never read from.
         """
         self.flights = FlightTable(store, clock)
-        self.reads = ReadRegistry(store, arena, transport, holders, clock)
+        self.reads = ReadRegistry(store, arena, transport, holders, clock, on_peer_read)
         self._store = store
         self._clock = clock
         self._referrals = referrals

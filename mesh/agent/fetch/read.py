@@ -33,22 +33,30 @@ READS_CLOSE_S: Final = 5.0
 
 log = logging.getLogger(__name__)
 
+type OnPeerRead = Callable[[str, Sequence[bytes]], Callable[[bytes], None]]
+"""See `PeerLabels.reading`."""
+
 
 class ReadRegistry:
     """The shared state of one node's reads, and the reads that may still write to its arena."""
 
     def __init__(
-        self, store: Store, arena: Arena, transport: Reader, holders: HolderMap, clock: Callable[[], float]
+        self,
+        store: Store,
+        arena: Arena,
+        transport: Reader,
+        holders: HolderMap,
+        clock: Callable[[], float],
+        on_peer_read: OnPeerRead | None,
     ) -> None:
         self.store = store
         self.arena = arena
         self.transport = transport
         self.holders = holders
         self.clock = clock
+        self.on_peer_read = on_peer_read
 
         self.rates = Rates()
-        self.on_peer_read: Callable[[str, Sequence[bytes]], Callable[[bytes], None]] | None = None
-        """See `PeerLabels.reading`."""
         self.counts: Counter[str] = Counter()
         self.landed_at: dict[str, float] = {}
         """Holder name -> the arrival time of its latest chunk. Only holders with open reads have an entry."""

@@ -37,11 +37,13 @@ class Leaving:
         adopter: Adopter,
         new_drain: Callable[[], Drain],
         held_chunks: Callable[[], list[Chunk]],
+        *,
+        on_draining: Callable[[], None],
+        on_drained: Callable[[], None],
     ) -> None:
-        self.on_drained: Callable[[], None] = lambda: None
-        """Called when ``kvmesh drain`` is done, so that the process exits."""
-        self.on_draining: Callable[[], None] = lambda: None
-        """Called when the store begins to refuse chunks."""
+        """`on_draining`: the store begins to refuse chunks. `on_drained`: the process should exit."""
+        self._on_draining = on_draining
+        self._on_drained = on_drained
         self._store = store
         self._disk = disk
         self._fetcher = fetcher
@@ -78,7 +80,7 @@ class Leaving:
         drain, task = running
         await asyncio.wait([task], timeout=POLL_S)
         if drain.is_done:
-            asyncio.get_running_loop().call_later(POLL_S, self.on_drained)
+            asyncio.get_running_loop().call_later(POLL_S, self._on_drained)
         return drain.document() | {"unopened_disks": self._unopened_disks}
 
     @property
@@ -148,14 +150,14 @@ class Leaving:
 
     async def _run(self, drain: Drain, deadline: float) -> None:
         self._store.is_draining = True
-        self.on_draining()
+        self._on_draining()
         try:
             await self._adopter.stop()
             self._fetcher.is_closed = True
             await self._wait_for_disks()
             await drain.run(self._held_chunks(), deadline)
         finally:
-            asyncio.get_running_loop().call_later(REPORT_S, self.on_drained)
+            asyncio.get_running_loop().call_later(REPORT_S, self._on_drained)
             _log_result(drain.document())
 
     async def _wait_for_disks(self) -> None:

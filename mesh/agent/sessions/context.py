@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from kvmesh.agent.fetch.directory import Directory
@@ -47,6 +47,8 @@ class AgentContext:
     usage: Usage
     tenants: Tenants
     purger: NodePurger
+    on_put: Callable[[], None]
+    """Called after each commit of a client."""
     connections: Counter[ProcessId] = field(default_factory=Counter)
     """How many connections each client process has open."""
     gpu_copies: GpuCopies = field(default_factory=GpuCopies)

@@ -23,6 +23,7 @@ class SessionPuts:
     def __init__(self, context: AgentContext) -> None:
         self._store = context.store
         self._held = context.held
+        self._on_put = context.on_put
 
     def open(self) -> None:
         """Register with the store, at the start of the session."""
@@ -78,7 +79,7 @@ class SessionPuts:
                 stored += 1
 
         self._store.touch_piece(keys)
-        self._held.on_put()
+        self._on_put()
         return stored
 
     def abandon(self, request: protocol.AbandonRequest) -> None:

@@ -40,16 +40,16 @@ _NO_PARENT: Final = frozenset({b"", ROOT_KEY})
 class HeldChunks:
     """The chunks of one node."""
 
-    def __init__(self, store: Store, disk: DiskTier, provenance: Provenance) -> None:
+    def __init__(
+        self, store: Store, disk: DiskTier, provenance: Provenance, on_delete: Callable[[Collection[bytes]], None]
+    ) -> None:
+        """`on_delete` cancels the fetches of deleted chunks."""
         self.provenance = provenance
         self.peers: PeerLabels
         """Exchanges labels with peers. Set once the node has its discovery."""
         self.retention = store.retention
         self.room_bytes = store.room_bytes
-        self.on_delete: Callable[[Collection[bytes]], None] = lambda _keys: None
-        """Cancels the fetches of deleted chunks."""
-        self.on_put: Callable[[], None] = lambda: None
-        """Called after each commit of a client."""
+        self._on_delete = on_delete
         self._store = store
         self._disk = disk
         self._hints = RetentionHints(self.indexes, self.get, disk.offloader.discard)
@@ -264,7 +264,7 @@ class HeldChunks:
         keys = set(keys)
         self._hints.forget(keys)
         count = self.retention.delete(keys)
-        self.on_delete(keys)
+        self._on_delete(keys)
         return count
 
     def disks_away(self) -> list[str]:

@@ -66,7 +66,7 @@ def test_address_and_port_are_advertised_together(tmp_path: Path) -> None:
 
 def test_call_to_a_node_that_is_still_starting_is_refused() -> None:
     """Peers know the address of a restarting node, and may call it when only its transport is running."""
-    node = MeshProcess("c", "controller", 1, dict)
+    node = MeshProcess("c", "controller", 1, dict, lambda: True, str)
     for request in (b"D", calls.CALL_PREFIX + calls.encode(NodesQuery()), b"?"):
         with pytest.raises(ProtocolError, match="this node is starting"):
             asyncio.run(node.handle(request))

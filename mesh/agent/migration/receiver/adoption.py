@@ -68,8 +68,6 @@ class Adopter:
         self._through = WriteThrough(store, disk, held)
         self.terms = AdoptedTerms(store, held, self._turn, lambda: self.is_stopping)
         self.displacement = Displacement(held.get)
-        for each in disk.disks:
-            each.before_eviction = self.displacement.evicting
 
     @property
     def is_busy(self) -> bool:

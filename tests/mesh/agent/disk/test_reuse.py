@@ -90,7 +90,7 @@ def test_reused_prompt_is_written_ahead_of_those_that_came_once(agents, monkeypa
 
     written = []
     disk = node.agent.disk.disks[0]
-    disk.on_change = lambda chunks, _is_admitted: written.extend(chunk.key for chunk in chunks)
+    disk._on_change = lambda chunks, _is_admitted: written.extend(chunk.key for chunk in chunks)
     content.put(node.mesh, SPACE, reused := chain(1))
     for _ in range(2):
         node.get(reused)
