@@ -14,31 +14,32 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from kvmesh.base.errors import (
-        AgentUnavailableError,
-        CallerError,
-        ChunkTooLargeError,
-        CorruptChunkError,
-        KVMeshError,
-        LeaseError,
-        NamespaceError,
-        PeerError,
-        ProtocolError,
-        SettingsError,
-        TensorError,
-        UncheckedModelError,
-        UnreachableError,
-        UnsupportedModelError,
-        VersionMismatchError,
-    )
+    from kvmesh.base.errors import AgentUnavailableError as AgentUnavailableError
+    from kvmesh.base.errors import CallerError as CallerError
+    from kvmesh.base.errors import ChunkTooLargeError as ChunkTooLargeError
+    from kvmesh.base.errors import CorruptChunkError as CorruptChunkError
+    from kvmesh.base.errors import KVMeshError as KVMeshError
+    from kvmesh.base.errors import LeaseError as LeaseError
+    from kvmesh.base.errors import NamespaceError as NamespaceError
+    from kvmesh.base.errors import PeerError as PeerError
+    from kvmesh.base.errors import ProtocolError as ProtocolError
+    from kvmesh.base.errors import SettingsError as SettingsError
+    from kvmesh.base.errors import TensorError as TensorError
+    from kvmesh.base.errors import UncheckedModelError as UncheckedModelError
+    from kvmesh.base.errors import UnreachableError as UnreachableError
+    from kvmesh.base.errors import UnsupportedModelError as UnsupportedModelError
+    from kvmesh.base.errors import VersionMismatchError as VersionMismatchError
     from kvmesh.base.version import __version__ as __version__
-    from kvmesh.client.cluster import ClusterClient
-    from kvmesh.client.cluster_search import connect_cluster
-    from kvmesh.client.hit import Hit
-    from kvmesh.client.mesh import Mesh, connect
-    from kvmesh.client.results import Lookup, PutResult
-    from kvmesh.keys.namespace import Namespace, TensorSpec
-    from kvmesh.keys.parts import Part
+    from kvmesh.client.cluster import ClusterClient as ClusterClient
+    from kvmesh.client.cluster_search import connect_cluster as connect_cluster
+    from kvmesh.client.hit import Hit as Hit
+    from kvmesh.client.mesh import Mesh as Mesh
+    from kvmesh.client.mesh import connect as connect
+    from kvmesh.client.results import Lookup as Lookup
+    from kvmesh.client.results import PutResult as PutResult
+    from kvmesh.keys.namespace import Namespace as Namespace
+    from kvmesh.keys.namespace import TensorSpec as TensorSpec
+    from kvmesh.keys.parts import Part as Part
 
 _HOMES = {
     "kvmesh.client.mesh": ("Mesh", "connect"),
@@ -57,33 +58,7 @@ _HOMES = {
 }  # fmt: skip
 _HOME_OF = {name: module for module, names in _HOMES.items() for name in names}
 
-__all__ = [
-    "AgentUnavailableError",
-    "CallerError",
-    "ChunkTooLargeError",
-    "ClusterClient",
-    "CorruptChunkError",
-    "Hit",
-    "KVMeshError",
-    "LeaseError",
-    "Lookup",
-    "Mesh",
-    "Namespace",
-    "NamespaceError",
-    "Part",
-    "PeerError",
-    "ProtocolError",
-    "PutResult",
-    "SettingsError",
-    "TensorError",
-    "TensorSpec",
-    "UncheckedModelError",
-    "UnreachableError",
-    "UnsupportedModelError",
-    "VersionMismatchError",
-    "connect",
-    "connect_cluster",
-]
+__all__ = sorted(_HOME_OF.keys() - {"__version__"})
 
 
 def __getattr__(name: str) -> Any:

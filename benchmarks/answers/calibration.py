@@ -17,10 +17,10 @@ from torch import Tensor
 
 from benchmarks.answers.faults import BLOCK_TOKENS, CHUNK_TOKENS, OTHER_PROMPT, wrong_caches
 from benchmarks.answers.model import Format, Model, fp8, nvfp4, scaled_fp8
+from kvmesh.tools.answers.baselines import RECALLED_LOGPROB, Asked, choose_questions
 from kvmesh.tools.answers.completions import LIKELIEST_TOKENS
 from kvmesh.tools.answers.questions import Answer, Question
 from kvmesh.tools.answers.quiz import CANDIDATES, Quiz, make_quiz, shape_of
-from kvmesh.tools.answers.selection import RECALLED_LOGPROB, Asked, choose_questions
 from kvmesh.tools.answers.verdict import Evidence, Figures, OwnAnswers, Verdict, judge, measure
 
 HEALTHY: Final = "healthy"

@@ -6,28 +6,63 @@ that was restarted has a new arena. The old one is unmapped as soon as no view u
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
 import queue
 import threading
+import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from kvmesh.base.errors import AgentUnavailableError, CallerError, KVMeshError, ProtocolError, SettingsError
 from kvmesh.base.limits import CLIENT_CONNECTIONS_MAX, CLIENT_REPLY_GRACE_S
+from kvmesh.base.supervisor import supervised_thread
 from kvmesh.client.connection import AgentSocket, exhausted, forget_in_child
 from kvmesh.client.gpu.pinned_arena import Mappings, PinnedArena
-from kvmesh.client.watch import Watchdog
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.arena import Arena
 from kvmesh.protocol.queries import calls
 from kvmesh.protocol.queries.base import Query
+
+WATCH_INTERVAL_S: Final = 2.0
+
+
+class Watchdog:
+    """The thread that periodically checks whether the agent of an idle client is still running.
+
+    Any client call detects an exited agent. But an engine may make no call for hours. If its agent has exited,
+    the kernel cannot free the arena's memory while the engine has it mapped.
+
+    It calls the bound method `check` until that returns False, its object is garbage-collected, or `close` is called.
+    """
+
+    def __init__(self, check: Callable[[], bool]) -> None:
+        self._end = threading.Event()
+        self._thread = supervised_thread("kvmesh-watch", functools.partial(_run, weakref.WeakMethod(check), self._end))
+        with contextlib.suppress(RuntimeError):  # out of threads; the next client call still detects an exit
+            self._thread.start()
+
+    def close(self) -> None:
+        """End the thread, and wait for it."""
+        self._end.set()
+        if self._thread.ident is not None and self._thread is not threading.current_thread():
+            self._thread.join()
+
+
+def _run(check: weakref.WeakMethod[Callable[[], bool]], end: threading.Event) -> None:
+    while not end.wait(WATCH_INTERVAL_S):
+        method = check()
+        if method is None or not method():
+            return
+        del method
 
 
 class Pool:

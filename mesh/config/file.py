@@ -15,13 +15,7 @@ from typing import Any, Final
 
 from kvmesh.base.errors import SettingsError
 from kvmesh.base.text import decode_text
-from kvmesh.config.settings import (
-    BIND_DEFAULT,
-    MEMBERSHIPS,
-    MESH_PORT_DEFAULT,
-    parse_port,
-    parse_seeds,
-)
+from kvmesh.config.settings import BIND_DEFAULT, MEMBERSHIPS, MESH_PORT_DEFAULT, parse_port, parse_seeds
 from kvmesh.transport.redaction import redacted_value
 
 HOST_CONFIG: Final = Path("/etc/kvmesh.toml")

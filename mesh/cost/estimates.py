@@ -8,9 +8,7 @@ from typing import NamedTuple, Self
 
 import msgspec
 
-from kvmesh.cost.price import (
-    Stretch,
-)
+from kvmesh.cost.price import Stretch
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.interface import Slice

@@ -21,11 +21,7 @@ from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.engine_report import PurgeProgress
 from kvmesh.protocol.queries import purge_log
-from kvmesh.protocol.queries.purge_log import (
-    Tombstone,
-    TombstonesAnswer,
-    TombstonesQuery,
-)
+from kvmesh.protocol.queries.purge_log import Tombstone, TombstonesAnswer, TombstonesQuery
 
 if TYPE_CHECKING:
     from kvmesh.client.mesh import Mesh

@@ -14,7 +14,7 @@ from benchmarks.support.agents import agents
 from benchmarks.support.throttled_link import throttled
 from kvmesh.cli.entry import main
 from kvmesh.engines import link
-from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.scheduler import request_lookups
 from kvmesh.tools.answers import transfer
 from tests.support.ports import free_port
 from tests.support.served_engine import API_KEY, LAYERS, ServedEngine
@@ -34,7 +34,7 @@ def _nothing_leaks():
 def cluster():
     with ExitStack() as stack:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
-        patch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
+        patch.setattr(request_lookups, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
         patch.setattr(link, "ENGINE_CONNECT_TIMEOUT_S", 60.0)  # after a timeout, the first second's saves are dropped
         port = free_port()
         ports = {"a": (port, stack.enter_context(throttled(port, LINK_BYTES_PER_S)))}

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.support.agents import agents
 from kvmesh.cli.entry import main
 from kvmesh.engines import link
-from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.scheduler import request_lookups
 from tests.support.copying_model import NVFP4
 from tests.support.long_engine import Layers
 from tests.support.served_engine import API_KEY, ServedEngine
@@ -31,7 +31,7 @@ def fleet_of(roles, **own_flags):
     names = sorted({name[0] for name in roles})
     with ExitStack() as stack:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
-        patch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
+        patch.setattr(request_lookups, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
         patch.setattr(link, "ENGINE_CONNECT_TIMEOUT_S", 60.0)  # after a timeout, the first second's saves are dropped
         patch.setenv("KVMESH_ENGINE_API_KEY", API_KEY)
         nodes = stack.enter_context(agents(names, memory="8MiB", transports="zmq", own_flags=own_flags))

@@ -14,8 +14,8 @@ import tracemalloc
 
 from kvmesh.base.units import MIB
 from kvmesh.discovery.gossip.wire.codec import decode, encode
+from kvmesh.discovery.gossip.wire.compression import decompress
 from kvmesh.discovery.gossip.wire.errors import WireError
-from kvmesh.discovery.gossip.wire.lzw import decompress
 from kvmesh.discovery.gossip.wire.messages import Message, PushPull
 from kvmesh.discovery.gossip.wire.packet_codec import PacketCodec
 from kvmesh.discovery.gossip.wire.stream_codec import STREAM_BYTES_MAX, StreamCodec

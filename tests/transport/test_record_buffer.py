@@ -7,15 +7,15 @@ import threading
 import pytest
 
 from kvmesh.base.units import KIB, MIB
-from kvmesh.transport.zmq import record_buffer
-from kvmesh.transport.zmq.record_buffer import IDLE_BYTES, LENGTH, RECORD_BYTES_MAX, TAG_BYTES, RecordBuffer
+from kvmesh.transport.zmq import ciphers
+from kvmesh.transport.zmq.ciphers import IDLE_BYTES, LENGTH, RECORD_BYTES_MAX, TAG_BYTES, RecordBuffer
 from kvmesh.transport.zmq.zmtp import ZmtpError
 
 
 @pytest.fixture(params=["compiled", "plain"])
 def sockets(request, monkeypatch):
     if request.param == "plain":
-        monkeypatch.setattr(record_buffer, "RECEIVE", None)
+        monkeypatch.setattr(ciphers, "RECEIVE", None)
 
     sender, receiver = socket.socketpair()
     with sender, receiver:

@@ -26,15 +26,7 @@ import msgspec
 from kvmesh.base.errors import ProtocolError
 from kvmesh.base.units import KIB
 from kvmesh.transport.codec import Decoder, WireMessage, encode
-from kvmesh.transport.frames import (
-    HELD,
-    OUTCOMES,
-    FrameError,
-    ReadRequest,
-    WantedList,
-    decode_at_holder,
-    encode_read,
-)
+from kvmesh.transport.frames import HELD, OUTCOMES, FrameError, ReadRequest, WantedList, decode_at_holder, encode_read
 from kvmesh.transport.interface import Want
 from kvmesh.transport.limits import (
     HEADER_BYTES_MAX,

@@ -29,14 +29,7 @@ from kvmesh.agent.fetch.survey import NO_SURVEY, HolderMap, Reach, Survey, Surve
 from kvmesh.agent.store.store import Owner, Store
 from kvmesh.base import limits_reached
 from kvmesh.cost.estimates import Estimate, FetchRequest
-from kvmesh.cost.price import (
-    PrefillCost,
-    Stretch,
-    chunks_worth_fetching,
-    chunks_worth_loading,
-    fetch_s,
-    prefix_costs_s,
-)
+from kvmesh.cost.price import PrefillCost, Stretch, chunks_worth_fetching, chunks_worth_loading, fetch_s, prefix_costs_s
 from kvmesh.discovery.journal.index import Run
 from kvmesh.keys.namespace import Namespace, part_key, with_parents
 from kvmesh.keys.namespace_set import AttentionWindow

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import socket
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, assert_never, cast
@@ -21,22 +23,19 @@ from msgspec.structs import replace
 
 from kvmesh.agent.sessions.arguments import reported_chains, request_chain
 from kvmesh.agent.sessions.context import AgentContext
-from kvmesh.agent.sessions.handshake import refusal, send_welcome
 from kvmesh.agent.sessions.lookups import ChainRequest, lookup, prefetch
 from kvmesh.agent.sessions.open_gets import OpenGets
 from kvmesh.agent.sessions.puts import SessionPuts
 from kvmesh.agent.sessions.requests import count_request, record_load, remember_prompt
 from kvmesh.agent.sessions.spaces import SessionSpaces
 from kvmesh.agent.usage.engine_loads import ProcessId
-from kvmesh.base.errors import (
-    CallerError,
-    ProtocolError,
-)
-from kvmesh.base.limits import AGENT_HELLO_TIMEOUT_S
+from kvmesh.base.errors import AgentUnavailableError, CallerError, KVMeshError, ProtocolError
+from kvmesh.base.limits import AGENT_HELLO_TIMEOUT_S, AGENT_PROTOCOL_VERSION
 from kvmesh.base.tasks import spawn
 from kvmesh.base.units import MIB
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.engine_report import REFUSAL, Notice
 from kvmesh.protocol.frames import FrameReader
 from kvmesh.protocol.queries.table import Access, Deferred
 
@@ -46,6 +45,50 @@ SESSION_BACKLOG_BYTES_MAX: Final = 16 * MIB
 """The limit on buffered replies that a client has not read. A connection that exceeds it is closed."""
 
 log = logging.getLogger(__name__)
+
+
+def refusal(context: AgentContext, hello: protocol.Hello, refused_user: int | None) -> KVMeshError | None:
+    """Why a client is not served; None if it is. A refusal is counted."""
+    # The user comes first: a stranger must not be able to send the routers' requests to a URL.
+    if refused_user is not None:
+        context.refused_clients["user"] += 1
+        return AgentUnavailableError(
+            f"the agent {context.node!r} runs as user {os.getuid()}, and this process as user {refused_user}: start "
+            "the agent with --socket-group GROUP, a group that both users are in"
+        )
+
+    if hello.version != AGENT_PROTOCOL_VERSION:
+        context.refused_clients["version"] += 1
+        return _refuse_protocol(context, hello)
+    return None
+
+
+def _refuse_protocol(context: AgentContext, hello: protocol.Hello) -> ProtocolError:
+    now = time.monotonic()
+    versions = f"speaks protocol version {AGENT_PROTOCOL_VERSION} and the client version {hello.version}"
+    remedy = "install the agent's release of kvmesh where the client runs"
+    if hello.engine_url:
+        notice = Notice(f"kvmesh shares nothing, because its agent {versions}", remedy, REFUSAL)
+        context.engines.tell_refused(ProcessId(hello.pid, hello.process), now, hello.engine_url, notice)
+
+    error = ProtocolError(f"the agent {context.node!r} {versions}: {remedy}")
+    if context.refusal_warnings.is_due("version", now):  # a refused engine retries for ever
+        log.warning("a client was refused: %s", error)
+    return error
+
+
+def send_welcome(context: AgentContext, descriptor: int, session: int) -> None:
+    """Accept a client. Nothing may have been written to its socket `descriptor` yet."""
+    size_bytes = context.arena.size_bytes
+    welcome = protocol.Welcome(0, AGENT_PROTOCOL_VERSION, context.node, context.epoch, size_bytes, session)
+
+    # Bypass asyncio, so that the frame and the arena's file descriptor go out in one message. Wrap the socket instead
+    # of duplicating it, since the process may have run out of file descriptors.
+    raw = socket.socket(fileno=descriptor)
+    try:
+        socket.send_fds(raw, [protocol.frame(welcome)], [context.arena.fileno()])
+    finally:
+        raw.detach()
 
 
 class Session(asyncio.Protocol):

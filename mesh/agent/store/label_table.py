@@ -9,9 +9,7 @@ import functools
 from collections.abc import Callable, Iterable, Sequence
 
 from kvmesh.agent.store.awaited import AwaitedChunks
-from kvmesh.keys.label_sets import (
-    LabelSet,
-)
+from kvmesh.keys.label_sets import LabelSet
 
 
 @functools.lru_cache(1024)

@@ -17,14 +17,7 @@ from kvmesh.agent.store.store import Store
 from kvmesh.base.active_rows import IDLE_S, ActiveRows
 from kvmesh.base.ranking import Ranking
 from kvmesh.keys.quotas import Quotas
-from kvmesh.protocol.responses.usage import (
-    NO_TENANT,
-    OTHERS,
-    ROWS_MAX,
-    UNKNOWN_TENANT,
-    TenantUsage,
-    largest,
-)
+from kvmesh.protocol.responses.usage import NO_TENANT, OTHERS, ROWS_MAX, UNKNOWN_TENANT, TenantUsage, largest
 
 CHANGED_MAX: Final = 256
 """How many namespaces may wait to be counted again."""

@@ -9,7 +9,6 @@ Start at `checks`. The modules:
     software         Python, packages and the C extension
     host             memory, limits, GPUs and RDMA NICs
     disks            the folder of a --disk, and its file system
-    rdma             whether the running agent uses RDMA, or why not
     endpoints        the agent's socket directory and ports
     agent_settings   the key file, HTTP port, engines, disks and seeds in an agent's flags
     probe            --peer: connectivity to one peer

@@ -8,13 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
-from kvmesh.cli.output.printing import (
-    NOTHING,
-    Column,
-    human_age,
-    human_bytes,
-    human_count,
-)
+from kvmesh.cli.output.printing import NOTHING, Column, human_age, human_bytes, human_count
 from kvmesh.protocol.reasons import SOURCES
 from kvmesh.protocol.responses.agent_stats import DiskTierStats, TenantRow
 from kvmesh.protocol.responses.top import ModelUsageRow, PrefixRow, TopResponse, UsageRow

@@ -19,13 +19,7 @@ from kvmesh.engines.loaded_files import FilesBeforeLoad, ModelFiles, check_since
 from kvmesh.engines.vllm import patching
 from kvmesh.engines.vllm.client_inputs import without_mesh
 from kvmesh.engines.vllm.guard import safe
-from kvmesh.engines.weights import (
-    MISTRAL_FILES,
-    local_model_path,
-    processor_files,
-    weight_files,
-    weights_fingerprint,
-)
+from kvmesh.engines.weights import MISTRAL_FILES, local_model_path, processor_files, weight_files, weights_fingerprint
 
 NO_DRAFT_LAYERS: Final = ("ngram", "ngram_gpu", "suffix")
 """The speculative decoding methods that have no layers, and so no KV cache."""

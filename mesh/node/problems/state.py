@@ -14,13 +14,7 @@ from typing import Final
 import msgspec
 
 from kvmesh.node.scoring.node_load import NodeLoad
-from kvmesh.protocol.responses.agent_stats import (
-    CopyFallback,
-    EngineProcess,
-    PinnedShare,
-    RdmaStats,
-    RecentTokens,
-)
+from kvmesh.protocol.responses.agent_stats import CopyFallback, EngineProcess, PinnedShare, RdmaStats, RecentTokens
 from kvmesh.protocol.responses.nodes import EngineRow, MemberRow, NodesResponse
 from kvmesh.protocol.responses.problems import Cause, Problem, Severity
 

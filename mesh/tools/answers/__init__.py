@@ -9,7 +9,6 @@ both engines. This is ``kvmesh doctor --answers``. Start at `trial`, then read `
     trial         the steps for one pair, and their result
     baselines     each engine's answers from its own prefill
     quiz          a new document, and questions about it
-    selection     which of them depend on the document for this model
     questions     the types of a question and its answer
     examinee      one engine, and the sources of its hits
     completions   the requests to one engine

@@ -2,6 +2,6 @@
 
 main ──┬── story ── cluster ── children ──┬── controller, agents A, B, C    python -m kvmesh.cli …
        │     └── account: the output      └── engines of A and B            python -m kvmesh.tools.demo.engine …
-       ├── live ── traffic: with --stay, through a router to the engines' chat_server
+       ├── live: with --stay, traffic through a router to the engines' chat_server
        └── model: downloaded once
 """

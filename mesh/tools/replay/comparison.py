@@ -8,23 +8,127 @@ No I/O, no clock.
 
 from __future__ import annotations
 
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
-from itertools import cycle
+from itertools import cycle, takewhile
 from random import Random
 from typing import Any, Final
 
 from kvmesh.tools.replay.cluster import Policy, SimulatedMesh
 from kvmesh.tools.replay.engine import Outcome, SimulatedEngine
 from kvmesh.tools.replay.events import EventQueue
+from kvmesh.tools.replay.hints import next_turns
 from kvmesh.tools.replay.model import Job, Machine, OnRequest, TracedRequest
-from kvmesh.tools.replay.offloading import LocalOffloading
 from kvmesh.tools.replay.overload import has_waited_too_long
 from kvmesh.tools.replay.replay import distribution
-from kvmesh.tools.replay.sessions import previous_turns
 
 TRACED_TTFT_S: Final = 1.0
 """A trace has only arrival times. To find a client's pause, its response is taken to have had this TTFT."""
+
+
+BRANCHES_MAX: Final = 3
+"""A prefix from which more requests branch off is common to many conversations, as a system prompt is. If those counted
+as one, sticky sessions would send them all to one node, and look worse than they are."""
+ENDS_MAX: Final = 16
+"""So is a prefix with which more prompts end. Fewer are retries, or turns that are shorter than a chunk."""
+REPEATED_SHARE_MIN: Final = 0.5
+
+
+class LocalOffloading:
+    """Local offloading, as vLLM's ``OffloadingConnector`` does it: an LRU cache in each node's memory, which no other
+    node can read. What memory evicts goes to the node's disk, if it has one. No I/O, no clock.
+
+    The `Connector` of one node. Without memory and disk, its engine has only the GPUs' cache.
+    """
+
+    def __init__(self, machine: Machine, events: EventQueue, memory_chunks: int, disk_chunks: int) -> None:
+        self._machine = machine
+        self._events = events
+        self._memory_chunks = memory_chunks
+        self._disk_chunks = disk_chunks
+
+        self._memory: OrderedDict[bytes, None] = OrderedDict()
+        self._disk: OrderedDict[bytes, None] = OrderedDict()
+        self._read_until_s = 0.0
+
+    def load(self, job: Job, gpu_chunks: int, on_loaded: Callable[[], None]) -> bool:
+        """Set `job.have`. Returns True if the disk is read, which it is only if that is faster than prefill."""
+        machine = self._machine
+        memory_end = _prefix_end(job.keys, gpu_chunks, self._memory)
+        disk_end = _prefix_end(job.keys, memory_end, self._disk)
+
+        read_s = (disk_end - memory_end) * machine.chunk_bytes / machine.disk_bytes_per_s
+        prefill_s = machine.prefill.seconds(memory_end * machine.chunk_tokens, disk_end * machine.chunk_tokens)
+        reads_disk = read_s < prefill_s
+        job.have = disk_end if reads_disk else memory_end
+        self._use(job.keys[: job.have])
+
+        if reads_disk:
+            self._read_until_s = max(self._read_until_s, self._events.now) + read_s
+            self._events.at(self._read_until_s, on_loaded)
+        return reads_disk
+
+    def prefilled(self, job: Job) -> None:
+        """Save the prompt."""
+        self._use(job.keys)
+
+    def finished(self, job: Job) -> None:
+        """Save the response."""
+        response_keys = job.response_keys()
+        if response_keys:
+            self._use([*job.keys, *response_keys])
+
+    def _use(self, keys: Sequence[bytes]) -> None:
+        """Put the chunks into memory, so that the end of their prompt is evicted first."""
+        if not self._memory_chunks:
+            return
+
+        for key in reversed(keys):
+            self._memory[key] = None
+            self._memory.move_to_end(key)
+            self._disk.pop(key, None)
+
+        while len(self._memory) > self._memory_chunks:
+            evicted, _ = self._memory.popitem(last=False)
+            self._disk[evicted] = None
+        while len(self._disk) > self._disk_chunks:
+            self._disk.popitem(last=False)
+
+
+def _prefix_end(keys: Sequence[bytes], start: int, held: OrderedDict[bytes, None]) -> int:
+    return start + sum(1 for _ in takewhile(held.__contains__, keys[start:]))
+
+
+def previous_turns(requests: Sequence[TracedRequest], chunk_tokens: int) -> list[int | None]:
+    """For each request, the index of the one before it in its conversation; None for a first turn. A trace has no
+    session ids, whereas a sticky load balancer gets them in a header.
+
+    A turn repeats the previous prompt and its response. Clients may also rewrite the end of a history. Such a turn
+    follows the last request that had its longest known prefix, if that is most of that request, and not a common one.
+    """
+    last_users: dict[int, int] = {}
+    branches = Counter[int]()
+    ends = Counter[int]()
+    repeats: dict[int, tuple[int, int]] = {}
+    """For each request that repeats most of another: the last id that they share, and the other's index."""
+
+    for index, request in enumerate(requests):
+        known = list(takewhile(last_users.__contains__, request.hash_ids))
+        if known:
+            counts = ends if len(known) == len(request.hash_ids) else branches
+            counts[known[-1]] += 1
+
+            before = last_users[known[-1]]
+            if len(known) > REPEATED_SHARE_MIN * len(requests[before].hash_ids):
+                repeats[index] = (known[-1], before)
+        last_users.update(dict.fromkeys(request.stored_ids(), index))
+
+    previous = {index: before for before, index in next_turns(requests, chunk_tokens).items()}
+    for index, (id_, before) in repeats.items():
+        if branches[id_] <= BRANCHES_MAX and ends[id_] <= ENDS_MAX:
+            previous[index] = before
+    return [previous.get(index) for index in range(len(requests))]
 
 
 class Comparison:

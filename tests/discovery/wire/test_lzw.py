@@ -8,9 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvmesh.discovery.gossip.wire.compression import header, unwrap
+from kvmesh.discovery.gossip.wire.compression import decompress, header, unwrap
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
-from kvmesh.discovery.gossip.wire.lzw import decompress
 
 from . import golden
 from .support import CLEAR, END, Bits, compressed, lzw, lzw_zeros

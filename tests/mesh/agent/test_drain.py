@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from kvmesh.agent.migration.receiver import adopted_terms
+from kvmesh.agent.migration.receiver import adoption
 from kvmesh.agent.migration.sender import drain
 from kvmesh.base.errors import CallerError, KVMeshError, ProtocolError
 from kvmesh.protocol.queries import calls
@@ -194,7 +194,7 @@ def test_pins_moved_by_a_drain_are_released_when_the_original_node_repins(agents
     a.restart()
     for keys in (once, both, again):
         put(a, keys, pin=keys is not once)
-    agents.advance(3 * adopted_terms.RELEASE_INTERVAL_S)
+    agents.advance(3 * adoption.RELEASE_INTERVAL_S)
     assert b.agent.store.retention.pinned == {*both, *once}
 
 

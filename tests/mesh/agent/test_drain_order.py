@@ -10,8 +10,7 @@ import pytest
 from kvmesh.agent.disk.volume import Volume
 from kvmesh.agent.migration import offers
 from kvmesh.agent.migration.sender import drain_plan
-from kvmesh.agent.migration.sender.drain import BATCHES_AT_ONCE
-from kvmesh.agent.migration.sender.drain_retries import FAILURES_MAX, RETRIES_MAX
+from kvmesh.agent.migration.sender.drain import BATCHES_AT_ONCE, FAILURES_MAX, RETRIES_MAX
 from tests.mesh.agent.tiers.drains import (
     check_hottest_part,
     fail_offers,

@@ -168,7 +168,7 @@ def test_pin_memory_fails_until_the_agent_has_prefaulted_the_arena(agents, runti
 
 
 def test_worker_registers_arena_after_graph_capture_and_unregisters_on_agent_exit(agents, runtime, monkeypatch):
-    monkeypatch.setattr("kvmesh.client.watch.WATCH_INTERVAL_S", 0.01)
+    monkeypatch.setattr("kvmesh.client.pool.WATCH_INTERVAL_S", 0.01)
     agents.start("a", allocated=True)
     _, cache = cache_of(2, 1, blocks=4)
     runtime.is_capturing = True

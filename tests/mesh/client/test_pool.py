@@ -18,7 +18,7 @@ import torch
 import kvmesh
 from kvmesh.agent import agent
 from kvmesh.base.limits import CLIENT_CONNECTIONS_MAX
-from kvmesh.client import pool, watch
+from kvmesh.client import pool
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.transport.checksum import checksum
@@ -68,7 +68,7 @@ def test_forked_child_unmaps_the_arena(agents: LocalAgents) -> None:
 
 
 def test_idle_client_unmaps_the_arena_after_agent_exit(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "WATCH_INTERVAL_S", 0.01)
+    monkeypatch.setattr(pool, "WATCH_INTERVAL_S", 0.01)
     agents.start("a")
     mesh = agents.mesh("a")
     mesh.put(SPACE, {chain_of(SPACE, 1)[0]: tensor(SPACE, 1)})
@@ -88,7 +88,7 @@ def test_idle_client_unmaps_the_arena_after_agent_exit(agents: LocalAgents, monk
 def test_idle_client_with_several_connections_unmaps_arena_after_agent_exit(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch, "WATCH_INTERVAL_S", 0.01)
+    monkeypatch.setattr(pool, "WATCH_INTERVAL_S", 0.01)
     agents.start("a")
     connections = agents.mesh("a")._pool
     taken = [connections.take() for _ in range(5)]
@@ -103,7 +103,7 @@ def test_idle_client_with_several_connections_unmaps_arena_after_agent_exit(
 def test_connection_returned_after_agent_exit_does_not_keep_the_arena_mapped(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, is_restarted: bool
 ) -> None:
-    monkeypatch.setattr(watch, "WATCH_INTERVAL_S", 0.01)
+    monkeypatch.setattr(pool, "WATCH_INTERVAL_S", 0.01)
     agents.start("a")
     connections = agents.mesh("a")._pool
     late = [connections.take()]
@@ -161,7 +161,7 @@ def test_closing_a_partly_read_hit_releases_all_leases_except_live_views(agents:
 def test_client_without_open_connection_detects_agent_exit(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch, "WATCH_INTERVAL_S", 0.01)
+    monkeypatch.setattr(pool, "WATCH_INTERVAL_S", 0.01)
     agents.start("a")
     mesh = agents.mesh("a")
     mesh.put(SPACE, {chain_of(SPACE, 1)[0]: tensor(SPACE, 1)})

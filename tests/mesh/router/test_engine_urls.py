@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 
 from kvmesh.agent.usage.engine_loads import EngineLoads, ProcessId
-from kvmesh.engines.vllm.scheduler.endpoint import is_headless, port_in, server_id_of
+from kvmesh.engines.vllm.scheduler.startup import is_headless, port_in, server_id_of
 from kvmesh.node.scoring import loads
 from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.protocol.engine_report import EngineReport

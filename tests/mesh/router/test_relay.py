@@ -9,7 +9,7 @@ import pytest
 
 from kvmesh.router.http.response_reader import ResponseReader
 from kvmesh.router.http.usage import UsageCorrector
-from kvmesh.router.proxy import relay, server
+from kvmesh.router.proxy import forwarding, server
 from tests.mesh.router.fleet import CHAT, EVENTS, RoutedEngines, event
 from tests.support.waiting import wait_until_async
 
@@ -119,7 +119,7 @@ def test_relayed_events_bypass_aiohttp_writes_and_error_events_count_as_failures
     is_known_protocol, writes, monkeypatch
 ):
     if not is_known_protocol:
-        monkeypatch.setattr(relay, "asyncio", SimpleNamespace(Protocol=type("Other", (), {})))
+        monkeypatch.setattr(forwarding, "asyncio", SimpleNamespace(Protocol=type("Other", (), {})))
 
     async def run():
         async with routed() as (router, stream):

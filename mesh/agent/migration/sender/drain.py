@@ -5,11 +5,11 @@ Whenever a drain ends, what has moved is the hottest part. With room and time it
 Chunks go in batches (`drain_batches`): first pinned and retained chunks with their prefixes, then the most recently
 used conversations (`drain_plan`). A batch goes to a peer that has it already, which moves no bytes but carries
 retention, labels and recency. Otherwise `drain_peers` chooses. If a peer declines (`receiver.adoption`) or fails, the
-next one is tried, and then the batch is retried in its place (`drain_retries`). Chunks whose pin or retention no peer
+next one is tried, and then the batch is retried in its place (`Retries`). Chunks whose pin or retention no peer
 can honour move without it, in their ordinary turn.
 
 The drain starts again from the hottest chunk whenever one that it has passed needs another offer: its peer has failed,
-a new peer has room, or a stalled batch may work again. In the end it verifies the result (`drain_verifier`).
+a new peer has room, or a stalled batch may work again. In the end it verifies the result (`DrainVerifier`).
 
 A *copy* (`idle_copy`) is a slow drain to the cache nodes alone. This node keeps its chunks, and their pins and
 retention. Runs on the agent's event loop.
@@ -22,6 +22,7 @@ import contextlib
 import itertools
 import math
 import time
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from typing import Any, Final
 
@@ -29,14 +30,12 @@ import msgspec
 
 from kvmesh.agent.disk.tier import DiskTier
 from kvmesh.agent.migration.displacement import DisplacedChunks
-from kvmesh.agent.migration.offers import ANSWER_S, facts_of
+from kvmesh.agent.migration.offers import ANSWER_S, KEYS_AT_ONCE, facts_of
 from kvmesh.agent.migration.sender.drain_batches import Batch, Batcher
 from kvmesh.agent.migration.sender.drain_buffer import DrainBuffer
 from kvmesh.agent.migration.sender.drain_ledger import DrainLedger
-from kvmesh.agent.migration.sender.drain_peers import ANY_ROOM, FREE_ROOM, DrainPeers, Peer, Room, Tries
+from kvmesh.agent.migration.sender.drain_peers import ANY_ROOM, FREE_ROOM, HUNG_S, DrainPeers, Peer, Room, Tries
 from kvmesh.agent.migration.sender.drain_plan import PLANNED_AT_ONCE, conversations
-from kvmesh.agent.migration.sender.drain_retries import Retries
-from kvmesh.agent.migration.sender.drain_verifier import DrainVerifier
 from kvmesh.agent.store.chains import lineage
 from kvmesh.agent.store.chunk import Chunk
 from kvmesh.agent.store.store import Store
@@ -47,7 +46,7 @@ from kvmesh.base.units import MIB
 from kvmesh.discovery.driver import Discovery
 from kvmesh.discovery.membership import Member
 from kvmesh.node.zones import Zones
-from kvmesh.protocol.queries.calls import Call
+from kvmesh.protocol.queries.calls import Call, ask_states
 from kvmesh.protocol.queries.member_meta import cache_bytes_of
 from kvmesh.protocol.queries.migration import AdoptAnswer, AdoptQuery
 
@@ -62,6 +61,117 @@ COPY_STALL_S: Final = 60.0
 COPY_BYTES_PER_S: Final = 512 * MIB
 """A sixth of a 25 Gbit/s link. It copies 256 GiB within the ten minutes after which Kubernetes' Cluster Autoscaler
 removes an unneeded node by default."""
+
+
+FAILURES_MAX: Final = 3
+"""The failures in a row after which a batch is stalled."""
+RETRIES_MAX: Final = 3
+
+
+SEARCHED_AT_ONCE: Final = 8192
+
+
+class DrainVerifier:
+    """Asks a drain's peers which chunks they hold in the end, and corrects the ledger. Runs on the agent's event loop.
+
+    Later batches may have evicted earlier ones. The placed chunks come first, since the time may not suffice for all.
+
+    One verification, which ends by `deadline`. `holders_of(key)`: the willing peers in the cluster index.
+    """
+
+    def __init__(
+        self,
+        ledger: DrainLedger,
+        peers: DrainPeers,
+        call: Call,
+        holders_of: Callable[[bytes], list[str]],
+        deadline: float,
+    ) -> None:
+        self._ledger = ledger
+        self._peers = peers
+        self._call = call
+        self._holders_of = holders_of
+        self._deadline = deadline
+        self._lacking: set[tuple[str, bytes]] = set()
+
+    async def run(self) -> None:
+        """Verify the placed chunks, and then look for other copies of the rest."""
+        await self._confirm(list(self._ledger.placed))
+
+        async for keys in in_turns(list(self._ledger.chunks), SEARCHED_AT_ONCE):
+            if time.monotonic() >= self._deadline:
+                return
+            while found := [key for key in keys if self._place_by_index(key)]:
+                await self._confirm(found)
+
+    def _place_by_index(self, key: bytes) -> bool:
+        """Assign an unplaced chunk to a peer that seems to have it. Returns whether there is one."""
+        if key in self._ledger.placed:
+            return False
+
+        holders = [name for name in self._holders_of(key) if (name, key) not in self._lacking]
+        if holders:
+            self._ledger.place([self._ledger.chunks[key]], holders[0], with_terms=False)
+        return bool(holders)
+
+    async def _confirm(self, keys: Sequence[bytes]) -> None:
+        keys_by_peer: defaultdict[str, list[bytes]] = defaultdict(list)
+        for key in keys:
+            keys_by_peer[self._ledger.placed[key]].append(key)
+
+        await asyncio.gather(*(self._ask(peer, keys_by_peer[name]) for name, peer in self._peers.willing.items()))
+
+    async def _ask(self, peer: Peer, keys: Sequence[bytes]) -> None:
+        """Chunks that there is no time to ask about count as the peer has confirmed them before."""
+        for start in range(0, len(keys), KEYS_AT_ONCE):
+            within_s = min(self._deadline - time.monotonic(), HUNG_S)
+            if within_s <= 0:
+                return
+
+            ends_at = time.monotonic() + within_s
+            states = await ask_states(self._call, peer.member.address, keys[start : start + KEYS_AT_ONCE], within_s)
+            if states is None:
+                is_cut_off = within_s < HUNG_S and time.monotonic() >= ends_at - min(ANSWER_S, within_s / 2)
+                if not is_cut_off:
+                    self._peers.lose(peer.name)
+                return
+
+            self._ledger.correct(states)
+            self._lacking.update((peer.name, key) for key in states if self._ledger.is_unplaced(key))
+
+
+class Retries:
+    """Bounds the retries of a drain's batches. A batch is named by the key of its first chunk that has not moved. No
+    I/O.
+
+    A failure does not say whether the batch is at fault, or the network. So a batch that keeps failing is *stalled*,
+    and the next ones try. Only if one of those succeeds has it spent a retry; the drain then goes back to it at once.
+    """
+
+    def __init__(self) -> None:
+        self._failures: Counter[bytes] = Counter()
+        self._spent: Counter[bytes] = Counter()
+        self._stalled: set[bytes] = set()
+
+    def allows(self, key: bytes) -> bool:
+        """Whether the batch may be offered now."""
+        return key not in self._stalled and self._spent[key] < RETRIES_MAX
+
+    def note_failure(self, key: bytes) -> None:
+        """No peer has taken the batch, for a reason that may pass."""
+        self._failures[key] += 1
+        if self._failures[key] >= FAILURES_MAX:
+            del self._failures[key]
+            self._stalled.add(key)
+
+    def resume(self, *, has_another_moved: bool) -> bool:
+        """Allow the stalled batches again, and return whether there were any.
+
+        Unless `has_another_moved`, only those spend a retry that have failed beside working batches before.
+        """
+        stalled, self._stalled = self._stalled, set()
+        self._spent.update([key for key in stalled if has_another_moved or self._spent[key]])
+        return bool(stalled)
 
 
 class Drain:

@@ -20,7 +20,6 @@ Keys and lookups:
     request_lookups.py  starts each request's lookup, and waits for it or gives it up
     arrivals.py         the lookups of requests that the scheduler has yet to see
     refresher.py        repeats the lookups of waiting requests
-    lookup_wait.py      how long the scheduler may block for lookups
 
 Transfers:
 
@@ -38,7 +37,6 @@ For agents and routers:
     health.py           whether the engine is paused or leaves, and the connector's notices
     unshared.py         the reports of an engine whose connector shares nothing
     keeping.py          the chunks that a retention hint covers
-    endpoint.py         the URL and rank under which routers reach this engine
     events.py           announces the agent's chunks as KV events
     kv_events.py        makes vLLM's event objects for that
 """

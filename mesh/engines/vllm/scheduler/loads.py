@@ -8,7 +8,7 @@ These rules keep the model's output correct:
   layers, vLLM can continue only at the planned position, so it discards the whole load. Then the chunks that did arrive
   are offered once more, except to vLLM 0.36, which takes no second load.
 
-Runs in the scheduler's thread, and waits only for lookups: see `lookup_wait`.
+Runs in the scheduler's thread, and waits only for lookups: see `LookupWait`.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ From the connector's hooks down to the GPU:
     side.py         `WorkerSide`: registers the caches, and holds results until vLLM collects them
     forms.py        sorts the layers by the shape of their blocks
     worker.py       `MeshConnectorWorker`: loads and saves, in threads of its own
-    load_queue.py   shares those threads between loads
     load_stream.py  one load, piece by piece
     paged_cache.py  copies blocks between the engine's cache and chunks
     gpu_blocks.py   makes these copies on a GPU

@@ -28,7 +28,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, Final
 
 import torch
@@ -42,7 +42,6 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import NO_ROOM, Outage
 from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, HeadSlice, LoadSource, SaveJob, StepPlan, StepReport
 from kvmesh.engines.vllm.purging.save_check import BlockSaveCheck
-from kvmesh.engines.vllm.worker.load_queue import LoadQueue
 from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS, LoadStream
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.keys.namespace import with_parents
@@ -56,6 +55,50 @@ ENGINE_THREADS_START_S: Final = 5.0
 _EMPTY_REPORT: Final = StepReport()
 
 log = logging.getLogger("vllm.kvmesh")
+
+
+RIVALS_MAX: Final = 8
+"""The upper bound on the factor by which a load's time limit is extended when concurrent loads share the network."""
+
+log = logging.getLogger("vllm.kvmesh")
+
+
+class LoadQueue:
+    """Runs a worker's loads round-robin on a thread pool. Any thread may submit a load.
+
+    If there are more loads than `threads`, they take turns after each piece. So all of them advance, and
+    a short load does not wait for the end of long ones. `on_end` is called once for each load.
+    """
+
+    def __init__(self, threads: Executor, on_end: Callable[[LoadStream], None]) -> None:
+        self.threads = threads
+        self._on_end = on_end
+        self._loads: set[LoadStream] = set()
+        self._lock = threading.Lock()
+
+    def submit(self, load: LoadStream) -> None:
+        """Begin a load, or queue it."""
+        with self._lock:
+            self._loads.add(load)
+            prefills_s = {other: other.job.pace.prefill_s for other in self._loads if other.job.pace is not None}
+
+        total_s = sum(prefills_s.values())
+        for other, prefill_s in prefills_s.items():
+            other.rivals = max(other.rivals, min(len(prefills_s), total_s / prefill_s, RIVALS_MAX))
+        self.threads.submit(self._run, load)
+
+    def _run(self, load: LoadStream) -> None:
+        try:
+            if not load.run(lambda: len(self._loads)):
+                self.threads.submit(self._run, load)
+                return
+        except Exception:
+            if not load.cancelled.is_set():  # a worker that closes takes no more work
+                log.exception("internal error in kvmesh: a load failed; its tokens are recomputed")
+
+        with self._lock:
+            self._loads.remove(load)
+        self._on_end(load)
 
 
 class MeshConnectorWorker:

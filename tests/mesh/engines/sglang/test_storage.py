@@ -431,7 +431,7 @@ def test_a_prefill_server_with_an_engine_url_gets_a_warning(agents, attach, mode
 
 def test_routers_learn_the_url_of_an_engine_that_its_agent_refuses(agents, attach, monkeypatch) -> None:
     agent = agents.start("a")
-    monkeypatch.setattr("kvmesh.agent.sessions.handshake.AGENT_PROTOCOL_VERSION", 99)
+    monkeypatch.setattr("kvmesh.agent.sessions.session.AGENT_PROTOCOL_VERSION", 99)
 
     attach("a", host_pool("page_first"), extra={"engine_url": "http://node1:8000"})
 

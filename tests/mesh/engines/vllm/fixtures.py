@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.scheduler import request_lookups
 from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 
@@ -23,7 +23,7 @@ def fake_mesh(rng: random.Random) -> FakeMesh:
 @pytest.fixture
 def start(fake_mesh: FakeMesh, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """A factory of simulated engines that share `fake_mesh`. The cache lookup timeout is raised for slow machines."""
-    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(request_lookups, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     engines: list[SimulatedVllm] = []
 
     def new(**how: Any) -> SimulatedVllm:

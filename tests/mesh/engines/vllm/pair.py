@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.scheduler import request_lookups
 from kvmesh.protocol.handover import Handover
 from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.support.waiting import wait_until
@@ -13,8 +13,8 @@ PAGE = 4096
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
-    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_WAIT_S", 5.0)
-    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(request_lookups, "ENGINE_LOOKUP_WAIT_S", 5.0)
+    monkeypatch.setattr(request_lookups, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     monkeypatch.setattr("kvmesh.cost.load_policy.ENGINE_DEADLINE_MIN_S", 10.0)
 
 

@@ -441,7 +441,7 @@ def test_connector_under_an_unknown_release_still_reports_its_model_and_why(star
 
 
 def test_routers_learn_the_url_of_an_engine_that_its_agent_refuses(start, agents, monkeypatch) -> None:
-    monkeypatch.setattr("kvmesh.agent.sessions.handshake.AGENT_PROTOCOL_VERSION", 99)
+    monkeypatch.setattr("kvmesh.agent.sessions.session.AGENT_PROTOCOL_VERSION", 99)
 
     start(engine_url="http://node1:8000").step({})
 

@@ -18,7 +18,7 @@ import torch
 from kvmesh.client.gpu import cuda
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
-from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.scheduler import request_lookups
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
@@ -428,7 +428,7 @@ def test_faulty_gpu_falls_back_to_pageable_copies_and_loads_correct_bytes(
     fault: str, agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(cuda, "STEP_BYTES", 768)  # chunks have 1,024 bytes
-    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(request_lookups, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     monkeypatch.setattr("kvmesh.cost.load_policy.ENGINE_DEADLINE_MIN_S", 10.0)
     gpu.runtime.faults.add(fault)
     agents.start("a", memory=256 << 10, allocated=True)
@@ -447,7 +447,7 @@ def test_faulty_gpu_falls_back_to_pageable_copies_and_loads_correct_bytes(
 def test_without_the_self_test_a_broken_gpu_gives_wrong_bytes(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(request_lookups, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     monkeypatch.setattr(cuda.CopyPath, "_test", lambda *_: "")
     gpu.runtime.faults.add("pinned uploads flip a byte")
     agents.start("a", memory=256 << 10, allocated=True)

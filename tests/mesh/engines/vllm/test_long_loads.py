@@ -12,7 +12,7 @@ import pytest
 from kvmesh.agent.fetch.rates import PeerPath, Rates
 from kvmesh.cost import load_policy
 from kvmesh.engines import rate
-from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.scheduler import request_lookups
 from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS, LEASED_SHARE, LoadStream
 from kvmesh.keys.namespace import Namespace
 from tests.support.agents import MIB
@@ -29,7 +29,7 @@ SLOW = Pace(0.01)
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
-    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(request_lookups, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
 
 
 class Site:

@@ -2,7 +2,7 @@
 
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.scheduler.lookup.prefix_lookup import PrefixLookup
-from kvmesh.engines.vllm.scheduler.lookup_wait import LookupWait
+from kvmesh.engines.vllm.scheduler.request_lookups import LookupWait
 
 
 def test_timeout_of_a_short_prompt_does_not_end_the_lookup_of_a_long_one():

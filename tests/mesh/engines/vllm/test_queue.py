@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.scheduler import lookup_wait, refresher
+from kvmesh.engines.vllm.scheduler import refresher, request_lookups
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.node.web.metrics import exposition_text
 from kvmesh.protocol.engine_report import EngineReport
@@ -52,7 +52,7 @@ def test_hung_repeated_lookup_does_not_delay_scheduling(start, fake_mesh, monkey
     request = b.ask(text(50))
     b.wait_lookups()
     later(b)
-    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_WAIT_S", 0.001)
+    monkeypatch.setattr(request_lookups, "ENGINE_LOOKUP_WAIT_S", 0.001)
     fake_mesh.lookup_gate.clear()
     try:
         assert b.planner.get_num_new_matched_tokens(request, 0) == 48

@@ -16,8 +16,8 @@ import pytest
 from hypothesis import settings
 
 from kvmesh.engines import hints
-from kvmesh.engines.vllm.scheduler import lookup_wait
-from kvmesh.engines.vllm.scheduler.endpoint import endpoint_of
+from kvmesh.engines.vllm.scheduler import request_lookups
+from kvmesh.engines.vllm.scheduler.startup import endpoint_of
 from kvmesh.keys.namespace import salted
 from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.vllm import fixtures
@@ -245,13 +245,13 @@ def test_hung_agent_does_not_block_the_scheduler(
     """Other requests continue, and the waiting request is eventually prefilled."""
     a, b = start(), start()
     right = a.answer(text(50)).all_token_ids
-    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
-    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_SHARE", 0.0)
+    monkeypatch.setattr(request_lookups, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(request_lookups, "ENGINE_LOOKUP_SHARE", 0.0)
     fake_mesh.lookup_gate.clear()
     try:
         request = b.ask(text(50))
         assert b.planner.get_num_new_matched_tokens(request, 0) is None
-        monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 0.02)
+        monkeypatch.setattr(request_lookups, "ENGINE_LOOKUP_TIMEOUT_S", 0.02)
         while request.state == "waiting":
             b.step()
         assert request.loaded_tokens == 0

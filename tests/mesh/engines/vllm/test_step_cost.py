@@ -10,7 +10,7 @@ from kvmesh.client import connection
 from kvmesh.engines import link
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import HeadSlice, SaveJob, StepPlan
-from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.scheduler import request_lookups
 from kvmesh.engines.vllm.scheduler.lookup.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.saving.saves import SavePlanner
 from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
@@ -78,13 +78,13 @@ def test_prompt_tail_is_saved_right_after_prefill_only_if_requests_are_queued(st
 )
 def test_scheduler_waits_longer_for_a_new_lookup_if_few_requests_run(monkeypatch, step_s, age_s, running, wait_s):
     now, waits = [100.0], []
-    monkeypatch.setattr(lookup_wait, "time", types.SimpleNamespace(monotonic=lambda: now[0], thread_time=float))
+    monkeypatch.setattr(request_lookups, "time", types.SimpleNamespace(monotonic=lambda: now[0], thread_time=float))
 
     def wait(seconds):
         waits.append(seconds)
         now[0] += seconds
 
-    waiter = lookup_wait.LookupWait(lambda: now[0])
+    waiter = request_lookups.LookupWait(lambda: now[0])
     now[0] += step_s
     lookup = PrefixLookup([], (), dict, PrefillRate(), None, now[0] - age_s)
     monkeypatch.setattr(lookup.done, "wait", wait)

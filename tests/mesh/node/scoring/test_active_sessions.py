@@ -5,8 +5,7 @@ from random import Random
 import pytest
 
 from kvmesh.discovery.journal.index import Run
-from kvmesh.node.scoring.account import PROMPTS_SHARE, EngineAccount, SentRequest
-from kvmesh.node.scoring.active_sessions import PAUSE_S_MAX, SESSIONS_MAX
+from kvmesh.node.scoring.account import PAUSE_S_MAX, PROMPTS_SHARE, SESSIONS_MAX, EngineAccount, SentRequest
 from kvmesh.node.scoring.node_load import NodeLoad
 from kvmesh.node.scoring.node_selector import NodeSelector
 from kvmesh.node.scoring.parameters import DEFAULT, RoutingParameters

@@ -5,11 +5,11 @@ import random
 
 import pytest
 
+from kvmesh.tools.answers.baselines import choose_questions
 from kvmesh.tools.answers.distances import distance, shift
 from kvmesh.tools.answers.errors import NotProvenError
 from kvmesh.tools.answers.questions import Answer, Question
 from kvmesh.tools.answers.quiz import DECODED_TOKENS, make_quiz, shape_of
-from kvmesh.tools.answers.selection import choose_questions
 from kvmesh.tools.answers.verdict import Evidence, OwnAnswers, judge, judge_turn
 from tests.support.copying_model import NVFP4, CopyingModel, tokenize
 

@@ -9,10 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from kvmesh.tools.replay.baselines import POLICIES
-from kvmesh.tools.replay.comparison import Comparison
+from kvmesh.tools.replay.comparison import Comparison, previous_turns
 from kvmesh.tools.replay.conclusion import conclude
 from kvmesh.tools.replay.model import Gpus, Machine, RecordedRequest, TracedRequest
-from kvmesh.tools.replay.sessions import previous_turns
 
 CHUNK = 512
 MACHINE = Machine(1024.0, 0.01, 1e12, CHUNK, 1_000_000, gpus=Gpus(1, 100 * CHUNK))  # a chunk is prefilled in 0.5 s

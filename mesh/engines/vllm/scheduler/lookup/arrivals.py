@@ -1,7 +1,7 @@
 """The lookups of requests that have reached the engine, and that its scheduler has yet to see.
 
 vLLM's input thread receives a request during a step, and the scheduler takes it after that step. A lookup that starts
-only then often outlasts the scheduler's wait (`lookup_wait`), which costs its request another step. So it starts on
+only then often outlasts the scheduler's wait (`LookupWait`), which costs its request another step. So it starts on
 arrival. The input thread adds lookups, and the scheduler's thread takes them.
 """
 

@@ -2,7 +2,7 @@
 
 vLLM's scheduler runs between two steps of the model, so blocking it delays all requests. Therefore background threads
 compute the chunk keys and query the agent, which responds from memory in 0.2 ms. Between two steps the scheduler waits
-for results only briefly (`lookup_wait`), and checks again at the next step.
+for results only briefly (`LookupWait`), and checks again at the next step.
 """
 
 from __future__ import annotations
