@@ -270,6 +270,7 @@ class ChunkIndex:
                 _, chunk_bytes, gpu, ram, disk = copies
                 if not in_gpu:
                     gpu = 0
+                # One AND follows all nodes at once, so a chunk costs the same in a cluster of any size.
                 continuing = nodes & (gpu | ram | disk)
                 if continuing != nodes:
                     runs += self._ended(nodes ^ continuing, chunks, size_bytes, on_ram, on_disk)

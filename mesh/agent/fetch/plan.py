@@ -185,6 +185,7 @@ class ReadPlan:
                 continue
             del owed[chunk]
             askers[chunk] -= 1
+            # With a hedge, two reads owe the chunk. Only the first to deliver commits it.
             if states[chunk] == _ASKED:
                 states[chunk] = _DONE
                 received.append(chunk)
@@ -201,6 +202,7 @@ class ReadPlan:
         if received:
             self._open -= len(received)
             actions.append(CommitChunks(read.id, received))
+        # The loser of a race would only take bandwidth from the chunks that are still missing.
         for chunk in raced:
             self._drop_useless(chunk, now, actions)
 
@@ -230,6 +232,7 @@ class ReadPlan:
     # --- what goes wrong ---------------------------------------------------------------------------------------------
     def _handle_change(self, event: ReadEvent, read: OpenRead, now: float, actions: list[Action]) -> None:
         match event:
+            # A relay only passes on what it is fetching itself, so after one failure the holders are the safer source.
             case ChunkFailed() | ReadFinished() if self._is_relayed(read):
                 self._relay = None
                 ended = read if type(event) is ReadFinished else None
@@ -246,6 +249,7 @@ class ReadPlan:
             case ReservationFailed():
                 for chunk in event.chunks:
                     self._settle(read, chunk, now)
+                # A hedge only doubles a read: the first one has its room, and may still deliver.
                 if not read.hedge:
                     self._lose(event.chunks, Reason.NO_ROOM, actions)
             case ReadFinished() if now >= self._deadline:

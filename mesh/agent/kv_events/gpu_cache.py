@@ -196,7 +196,7 @@ class EngineCache:
         if event.parent_block_hash is not None:
             parent = self._blocks.get(_name(event.group_idx, event.parent_block_hash))
             if parent is None:
-                return
+                return  # a chunk's key hashes its whole prefix, which only the parents tell
 
         for index, block_hash in enumerate(hashes):
             name = _name(event.group_idx, block_hash)
@@ -217,6 +217,7 @@ class EngineCache:
                 self._blocks[name] = block
                 self._find_chunks(block)
 
+            # A known block may have been removed and be back, or be announced twice. It must count once.
             if not block.is_here:
                 block.is_here = True
                 for chunk in block.chunks:

@@ -34,6 +34,7 @@ def fitting_chunks(
     earlier chunks are still queued for writing to `store`."""
     order = store.order
     offered_keys = {offered.key for offered in offer.chunks}
+    # An offered chunk that is here already counts as taken, so it must not make room for another.
     others = (chunk for chunk in order.victims(offer.parent) if chunk.key not in offered_keys)
     candidates = _with_gains(others, offer.chunk_bytes)
     bound_s = offer.evicts_idle_s
@@ -62,6 +63,8 @@ def fitting_chunks(
         added_bytes += page_aligned(offer.chunk_bytes)
         while room_bytes < added_bytes:
             victim, gained_bytes = next(candidates, (None, 0))
+            # The store is full only if the victim is worth more than the offered chunk. If merely the sender's bound
+            # stops it, a later offer with a lower bound may fit.
             if victim is None or not may_evict(victim, offered.idle_s):
                 return Fit(count, victims, is_full=True)
             if not may_evict(victim, bound_s):

@@ -84,6 +84,7 @@ class PeerLabels:
                         await asyncio.sleep(pause_s)
                         settle(await self._ask(node, list(waiting)))
             finally:
+                # Also on cancellation: nothing else would end `PENDING`, and a purge must know that labels are missing.
                 settle(dict.fromkeys(waiting, UNKNOWN))
 
         def committed(key: bytes) -> None:
@@ -95,6 +96,7 @@ class PeerLabels:
                     return
 
             self._table.add([key], PENDING)
+            # One task asks for all chunks of the read that wait.
             if not waiting:
                 spawn(wait(), self._tasks)
             waiting.append(key)

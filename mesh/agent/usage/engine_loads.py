@@ -166,11 +166,13 @@ class EngineLoads:
             report = msgspec.json.encode(EngineReport(int(queue_tokens), open_requests))
 
         process = self._newest(engine, now)
+        # An engine that has lost its connection and reports again is not leaving after all.
         if engine not in self._connected:
             self._connected.add(engine)
             process.connected_at = now
             process.is_leaving = False
 
+        # A report may have only some fields, as when a get tells the rate. So each has its own time, and expires alone.
         process.namespaces = namespaces or process.namespaces
         if queue_tokens is not None:
             process.queue_tokens = queue_tokens

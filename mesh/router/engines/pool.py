@@ -450,6 +450,7 @@ class EnginePool:
             fault = f"status {status}" if status in FAILED else ""
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:  # an agent may report any URL
             drop_tracebacks(error)
+            # A router that is out of file descriptors, say, has learned nothing about the engine.
             if is_own_fault(error):
                 return
             fault = error_text(error)
@@ -474,6 +475,7 @@ class EnginePool:
                 engine.address = address
                 engine.is_checked = True
                 engine.state.checked(fault, time.monotonic(), is_gone=is_gone, is_cut_off=is_silent)
+        # A server that lists its models to anyone proves nothing about the key.
         if key and status == 200 and server.wants_key and not server.lists_openly:
             self.keys.accept(Client(key), self.base_models_of(server), time.monotonic())
 

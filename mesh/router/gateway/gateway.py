@@ -94,6 +94,7 @@ class EndpointPicker:
                     yield answer
                     continue
 
+                # The engine's address goes into the reply to the headers, and choosing it takes the whole body.
                 delayed.append(answer)
                 refused = self._reserve(exchange, share, len(exchange.body) - had_bytes)
                 if refused is not None:
@@ -113,6 +114,7 @@ class EndpointPicker:
                     delayed.clear()
                     del message, answer  # each may have the whole body
                     share.release()
+                # This gateway sends the body only after it has the reply to the headers.
                 elif exchange.is_buffered:
                     yield delayed.pop()
 
