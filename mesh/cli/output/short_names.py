@@ -51,13 +51,13 @@ def without_shared_starts(texts: Collection[str]) -> dict[str, str]:
 
 def cut_middle(text: str, cells: int) -> str:
     """The text without its middle if it is wider than `cells`. Names mostly differ at their end."""
-    from rich.cells import cell_len
+    from rich.cells import cell_len, set_cell_size
 
     if cell_len(text) <= cells:
         return text
 
-    start = _start(text, (cells - 1) // 2)
-    end = _start(text[::-1], cells - 1 - cell_len(start))[::-1]
+    start = set_cell_size(text, (cells - 1) // 2)
+    end = set_cell_size(text[::-1], cells // 2)[::-1]
     return f"{start}{ELLIPSIS}{end}"
 
 
@@ -80,18 +80,11 @@ def cut_distinctly(names: Collection[str], cells: int) -> dict[str, str]:
 
 def cut_end(text: str, cells: int) -> str:
     """The text without its end if it is wider than `cells`."""
-    from rich.cells import cell_len
+    from rich.text import Text
 
-    return text if cell_len(text) <= cells else _start(text, cells - 1).rstrip() + ELLIPSIS
-
-
-def _start(text: str, cells: int) -> str:
-    from rich.cells import cell_len
-
-    start = text[:cells]
-    while cell_len(start) > cells:
-        start = start[:-1]
-    return start
+    cut = Text(text)
+    cut.truncate(cells, overflow="ellipsis")
+    return cut.plain
 
 
 def _words(texts: Iterable[str]) -> set[str]:

@@ -8,7 +8,8 @@ These steps are taken in order, each only as far as the table needs it:
 4. Names lose their middle, as long as they stay different.
 5. The columns that still do not fit continue in a second table.
 
-Only prose wraps. Pure functions.
+Only prose wraps. rich measures, cuts and draws the cells, but does not choose the widths: it shrinks the widest columns
+whatever their minimum, so names would become equal, or the table too wide. Pure functions.
 """
 
 from __future__ import annotations
