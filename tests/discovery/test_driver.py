@@ -11,46 +11,21 @@ from random import Random
 import pytest
 
 from kvmesh.base.errors import ProtocolError, UnreachableError
-from kvmesh.discovery.driver import CALL_PREFIX, Discovery
-from kvmesh.discovery.journal.journal import Journal
+from kvmesh.discovery.driver import Discovery
 from kvmesh.discovery.journal.server import LONG_POLLS_MAX
-from kvmesh.discovery.membership import Member, MemberState
+from kvmesh.discovery.membership import MemberState
 from kvmesh.discovery.messages import Entries, EntriesRequest, Identity, decode_answer
 from kvmesh.transport.codec import encode
-from kvmesh.transport.memory import MemoryNetwork, MemoryTransport
-from tests.discovery.support import SIZE, SPACE, key
+from kvmesh.transport.memory import MemoryNetwork
+from tests.discovery.node import WAIT_S, Node
+from tests.discovery.support import key
 from tests.support.virtual_time import run_in_virtual_time
 
-WAIT_S = 20.0
 
-
-class Node:
-    """A transport, a journal and a `Discovery`, wired as an agent wires them."""
-
-    def __init__(self, network: MemoryNetwork, name: str, peers: Sequence[str], *, epoch: int = 1, role: str = "agent"):
-        self.transport: MemoryTransport = network.open(name, None, self._on_call)
-        self.journal = Journal(name, epoch) if role == "agent" else None
-        identity = Identity(name, role, epoch, self.transport.address)  # type: ignore[arg-type]
-        self.discovery = Discovery(
-            identity, self.transport.call, self.journal, peers, clock=time.monotonic, random=Random(1)
-        )
-
-    async def _on_call(self, request: bytes) -> bytes:
-        assert request[:1] == CALL_PREFIX
-        return await self.discovery.handle(request[1:])
-
-    def admit(self, number: int) -> None:
-        assert self.journal is not None
-        self.journal.admit(key(number), SPACE, SIZE, "ram")
-
-    def sees(self, name: str) -> Member | None:
-        return self.discovery.member(name)
-
-    async def until(self, seen: Callable[[], bool]) -> None:
-        assert await self.discovery.wait_for(seen, timeout_s=WAIT_S)
-
-    async def until_holds(self, name: str, number: int) -> None:
-        await self.until(lambda: self.discovery.map.has(name, key(number)))
+def new_node(network: MemoryNetwork, name: str, peers: Sequence[str], *, epoch: int = 1, role: str = "agent") -> Node:
+    node = Node(network, Identity(name, role, epoch, f"{name}:1"), peers)
+    node.discover()
+    return node
 
 
 @asynccontextmanager
@@ -71,9 +46,9 @@ def run(scene: Callable[[MemoryNetwork], Awaitable[None]]) -> None:
 
 def test_nodes_discover_each_other_and_replicate_journals() -> None:
     async def scene(network: MemoryNetwork) -> None:
-        a = Node(network, "a", [])
-        b = Node(network, "b", ["a:1"])
-        c = Node(network, "c", ["a:1"], role="controller")
+        a = new_node(network, "a", [])
+        b = new_node(network, "b", ["a:1"])
+        c = new_node(network, "c", ["a:1"], role="controller")
         a.admit(1)
         async with running(a, b, c):
             await b.until_holds("a", 1)
@@ -81,7 +56,7 @@ def test_nodes_discover_each_other_and_replicate_journals() -> None:
             b.admit(2)
             await a.until_holds("b", 2)
             await c.until(lambda: c.discovery.map.has("b", key(2)) and c.discovery.map.complete)
-            await b.until(lambda: b.sees("c") is not None)
+            await b.until(lambda: b.discovery.member("c") is not None)
             a.admit(3)
             assert a.journal is not None
             a.journal.evict(key(1), "ram")
@@ -106,7 +81,7 @@ def test_nodes_discover_each_other_and_replicate_journals() -> None:
 
 def test_own_chunks_appear_in_a_nodes_cluster_index() -> None:
     async def scene(network: MemoryNetwork) -> None:
-        a = Node(network, "a", [])
+        a = new_node(network, "a", [])
         async with running(a):
             a.admit(1)
             assert [run.node for run in a.discovery.map.locate([key(1)])] == ["a"]
@@ -116,13 +91,13 @@ def test_own_chunks_appear_in_a_nodes_cluster_index() -> None:
 
 def test_stopped_node_is_marked_left_at_once() -> None:
     async def scene(network: MemoryNetwork) -> None:
-        a, b = Node(network, "a", []), Node(network, "b", ["a:1"])
+        a, b = new_node(network, "a", []), new_node(network, "b", ["a:1"])
         async with running(a, b):
             b.admit(1)
             await a.until_holds("b", 1)
             await b.discovery.stop()
             await b.discovery.stop()
-            member = a.sees("b")
+            member = a.discovery.member("b")
             assert member is not None
             assert member.state is MemberState.LEFT
             assert not a.discovery.map.has("b", key(1))
@@ -135,15 +110,17 @@ def test_stopped_node_is_marked_left_at_once() -> None:
 @pytest.mark.parametrize("is_noticed", [True, False])
 def test_peer_crash_and_restart_drop_its_old_index_entries(is_noticed: bool) -> None:
     async def scene(network: MemoryNetwork) -> None:
-        a, b = Node(network, "a", ["b:1"]), Node(network, "b", ["a:1"])
+        a, b = new_node(network, "a", ["b:1"]), new_node(network, "b", ["a:1"])
         async with running(a, b):
             b.admit(1)
             await a.until_holds("b", 1)
             await network.stop("b")
             if is_noticed:
-                await a.until(lambda: (member := a.sees("b")) is not None and member.state is MemberState.FAILED)
+                await a.until(
+                    lambda: (member := a.discovery.member("b")) is not None and member.state is MemberState.FAILED
+                )
                 assert not a.discovery.map.has("b", key(1))
-            again = Node(network, "b", ["a:1"], epoch=2)
+            again = new_node(network, "b", ["a:1"], epoch=2)
             async with running(again):
                 await a.until(lambda: not a.discovery.map.has("b", key(1)))
                 again.admit(2)
@@ -159,7 +136,7 @@ def test_peer_crash_and_restart_drop_its_old_index_entries(is_noticed: bool) -> 
 def test_discovery_survives_any_peer_error(error: Exception) -> None:
     async def scene(network: MemoryNetwork) -> None:
         calls = 0
-        real = Node(network, "b", [])
+        real = new_node(network, "b", [])
 
         async def call(address: str, request: bytes, *, timeout_s: float) -> bytes:
             nonlocal calls
@@ -185,7 +162,7 @@ def test_discovery_survives_any_peer_error(error: Exception) -> None:
 
 def test_malformed_or_unservable_requests_raise_and_are_counted() -> None:
     async def scene(network: MemoryNetwork) -> None:
-        c = Node(network, "c", [], role="controller")
+        c = new_node(network, "c", [], role="controller")
         async with running(c):
             for request in (b"", b"\xffnonsense", encode(EntriesRequest("x", 1, 0, 1))):
                 with pytest.raises(ProtocolError):
@@ -197,7 +174,7 @@ def test_malformed_or_unservable_requests_raise_and_are_counted() -> None:
 
 def test_long_polls_are_bounded_and_cancelling_one_frees_its_slot() -> None:
     async def scene(network: MemoryNetwork) -> None:
-        a = Node(network, "a", [])
+        a = new_node(network, "a", [])
         question = encode(EntriesRequest("x", 1, 0, 100))
         async with running(a):
             async with asyncio.TaskGroup() as group:
@@ -222,7 +199,7 @@ def test_long_polls_are_bounded_and_cancelling_one_frees_its_slot() -> None:
 
 def test_stop_answers_open_long_polls() -> None:
     async def scene(network: MemoryNetwork) -> None:
-        a = Node(network, "a", [])
+        a = new_node(network, "a", [])
         async with running(a):
             held = asyncio.ensure_future(a.discovery.handle(encode(EntriesRequest("x", 1, 0, 100))))
             await asyncio.sleep(0)
@@ -234,7 +211,7 @@ def test_stop_answers_open_long_polls() -> None:
 
 def test_wait_for_returns_false_on_timeout() -> None:
     async def scene(network: MemoryNetwork) -> None:
-        a = Node(network, "a", [])
+        a = new_node(network, "a", [])
         async with running(a):
             assert not await a.discovery.wait_for(lambda: False, timeout_s=0.01)
             assert await a.discovery.wait_for(lambda: True, timeout_s=0.0)
@@ -244,10 +221,10 @@ def test_wait_for_returns_false_on_timeout() -> None:
 
 def test_stopping_ends_every_task_even_when_a_peer_hangs() -> None:
     async def scene(network: MemoryNetwork) -> None:
-        a, b = Node(network, "a", []), Node(network, "b", ["a:1"])
+        a, b = new_node(network, "a", []), new_node(network, "b", ["a:1"])
         async with running(a, b):
-            await b.until(lambda: b.sees("a") is not None)
-            await a.until(lambda: a.sees("b") is not None)
+            await b.until(lambda: b.discovery.member("a") is not None)
+            await a.until(lambda: a.discovery.member("b") is not None)
             network.stall("a")
             await b.discovery.stop()
             assert not b.discovery._tasks
@@ -258,12 +235,12 @@ def test_stopping_ends_every_task_even_when_a_peer_hangs() -> None:
 
 def test_unreachable_seed_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     async def scene(network: MemoryNetwork) -> None:
-        b = Node(network, "b", [])
-        a = Node(network, "a", ["b:1", "nobody:1"])
+        b = new_node(network, "b", [])
+        a = new_node(network, "a", ["b:1", "nobody:1"])
         async with running(a, b):
             await a.until(lambda: any("nobody:1" in record.message for record in caplog.records))
             await a.until(lambda: a.discovery.stats().calls_failed > 4)
-            await a.until(lambda: a.sees("b") is not None)
+            await a.until(lambda: a.discovery.member("b") is not None)
 
     with caplog.at_level("WARNING", logger="kvmesh.discovery"):
         run(scene)

@@ -17,7 +17,8 @@ from kvmesh.discovery.gossip.swim import push_pull as exchanging
 from kvmesh.discovery.gossip.swim.machine import TIMER_LATE_S
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 from kvmesh.discovery.membership import MemberState
-from tests.discovery.gossip_support import FAST, WAIT_S, GossipCluster, play
+from tests.discovery.gossip_support import FAST, GossipCluster, play
+from tests.discovery.node import WAIT_S
 from tests.discovery.support import key
 from tests.support.waiting import wait_until_async
 

@@ -26,10 +26,10 @@ class Node:
     """An in-process agent with a disk tier, and a client connected to that agent."""
 
     def __init__(self, agents: LocalAgents, folder: Path, name: str = "a", **settings: Any) -> None:
-        settings = {"disk_write": "all", "disks": (f"{folder}:1MiB",)} | settings
+        settings = {"memory": MEMORY, "disk_write": "all", "disks": (f"{folder}:1MiB",)} | settings
         self._agents = agents
         self._name = name
-        self.agent: Agent = agents.start(name, memory=MEMORY, **settings)
+        self.agent: Agent = agents.start(name, **settings)
         self.mesh: Mesh = agents.mesh(name)
 
     def stats(self) -> dict[str, Any]:

@@ -11,30 +11,26 @@ import pytest
 from kvmesh.agent.disk import asked
 from kvmesh.agent.disk.asked import PROVING_RUN, AskedKeys
 from kvmesh.agent.disk.threads import DiskThreads
+from tests.mesh.agent.disk.support import Node
 from tests.support import long_prompts
 from tests.support.agents import MIB
 from tests.support.long_prompts import chains, report, save, shard
 
 
-class Node:
-    def __init__(self, agents, folder):
-        self._agents = agents
-        self.agent = agents.start("a", memory=48 * MIB, disks=(f"{folder}:48MiB",))
-        self.mesh = agents.mesh("a")
-        agents.wait_for(lambda: self.agent.disk.usable)
-
-    def on_disk(self, prompt):
-        """The prefix of `prompt` that all shards have on disk, once all pending writes are done."""
-        end = time.monotonic() + 120
-        while self._agents.do(lambda: self.agent.disk.offloader.unwritten):
-            assert time.monotonic() < end
-            time.sleep(0.02)
-        return self._agents.do(lambda: min(self.agent.disk.prefix_length(chain, 0) for chain in prompt))
+def on_disk(agents, node, prompt):
+    """The prefix of `prompt` that all shards have on disk, once all pending writes are done."""
+    end = time.monotonic() + 120
+    while agents.do(lambda: node.agent.disk.offloader.unwritten):
+        assert time.monotonic() < end
+        time.sleep(0.02)
+    return agents.do(lambda: min(node.agent.disk.prefix_length(chain, 0) for chain in prompt))
 
 
 @pytest.fixture
 def node(agents, tmp_path, without_free_space):
-    return Node(agents, tmp_path)
+    node = Node(agents, tmp_path, memory=48 * MIB, disks=(f"{tmp_path}:48MiB",), disk_write="asked")
+    node.wait_loaded()
+    return node
 
 
 @pytest.mark.parametrize("tokens", [100_000, 250_000, 1_000_000])
@@ -79,15 +75,15 @@ def test_admission_filter_keeps_only_newest_pending_keys_up_to_its_limit(monkeyp
 
 
 @pytest.mark.long
-def test_long_prompt_is_written_to_disk_in_batches_on_second_request(node, monkeypatch):
+def test_long_prompt_is_written_to_disk_in_batches_on_second_request(agents, node, monkeypatch):
     prompt, calls, submit = chains(250_000), [], DiskThreads.submit
     monkeypatch.setattr(DiskThreads, "submit", lambda *arguments: calls.append(1) or submit(*arguments))
     report(node.mesh, prompt)
     save(node.mesh, prompt)
-    assert node.on_disk(prompt) == node.mesh.stats()["disk"]["written"] == 0
+    assert on_disk(agents, node, prompt) == node.mesh.stats()["disk"]["written"] == 0
 
     report(node.mesh, prompt)
-    assert node.on_disk(prompt) == len(prompt[0])
+    assert on_disk(agents, node, prompt) == len(prompt[0])
     assert len(calls) < long_prompts.TP * len(prompt[0]) / 10
 
 
@@ -96,7 +92,7 @@ def test_a_long_prompt_is_read_from_disk_in_batches(node, agents, monkeypatch):
     report(node.mesh, prompt)
     report(node.mesh, prompt)
     save(node.mesh, prompt)
-    assert node.on_disk(prompt) == 390
+    assert on_disk(agents, node, prompt) == 390
     agents.do(lambda: node.agent.store.delete(set(prompt[0])))
 
     monkeypatch.setattr(DiskThreads, "submit", lambda *arguments: calls.append(1) or submit(*arguments))
@@ -106,13 +102,13 @@ def test_a_long_prompt_is_read_from_disk_in_batches(node, agents, monkeypatch):
 
 
 @pytest.mark.long
-def test_prompt_saved_after_its_second_request_is_written_to_disk_without_gaps(node):
+def test_prompt_saved_after_its_second_request_is_written_to_disk_without_gaps(agents, node):
     prompt = chains(250_000)
     for requested in (prompt, prompt, chains(1_000_000, seed=1)):
         report(node.mesh, requested)
     save(node.mesh, prompt)
 
-    assert node.on_disk(prompt) == len(prompt[0])
+    assert on_disk(agents, node, prompt) == len(prompt[0])
 
 
 def test_prompt_requested_in_pieces_is_written_to_disk_without_gaps(node, agents):
@@ -122,4 +118,4 @@ def test_prompt_requested_in_pieces_is_written_to_disk_without_gaps(node, agents
 
     for first in range(0, len(chain), 128):
         node.mesh.get(shard(0, 1), chain[first : first + 128]).close()
-    assert node.on_disk(prompt) == len(chain)
+    assert on_disk(agents, node, prompt) == len(chain)
