@@ -1,1 +1,1 @@
-"""The data plane: transfers chunks between nodes over TCP, shared memory or RDMA. Start at `interface`."""
+"""The data plane: transfers chunks between nodes over TCP, shared memory or RDMA."""

@@ -116,9 +116,7 @@ def test_peer_crash_and_restart_drop_its_old_index_entries(is_noticed: bool) -> 
             await a.until_holds("b", 1)
             await network.stop("b")
             if is_noticed:
-                await a.until(
-                    lambda: (member := a.discovery.member("b")) is not None and member.state is MemberState.FAILED
-                )
+                await a.until(lambda: a.sees("b").state is MemberState.FAILED)
                 assert not a.discovery.map.has("b", key(1))
             again = new_node(network, "b", ["a:1"], epoch=2)
             async with running(again):

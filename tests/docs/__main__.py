@@ -84,7 +84,7 @@ class Project:
                 path /= part
                 continue
             text = (path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text()
-            return re.search(rf'^(?:(?:async )?def |class )?{part}\b|"{part}"', text, re.MULTILINE) is not None
+            return re.search(rf'^(?:(?:async )?def |class |type )?{part}\b|"{part}"', text, re.MULTILINE) is not None
         return True
 
     def has_command(self, program: str, name: str) -> bool:

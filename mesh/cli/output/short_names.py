@@ -56,8 +56,8 @@ def cut_middle(text: str, cells: int) -> str:
     if cell_len(text) <= cells:
         return text
 
-    start = set_cell_size(text, (cells - 1) // 2)
-    end = set_cell_size(text[::-1], cells // 2)[::-1]
+    start = set_cell_size(text, (cells - 1) // 2).rstrip()  # half of a wide letter becomes a space
+    end = set_cell_size(text[::-1], cells - 1 - cell_len(start)).rstrip()[::-1]
     return f"{start}{ELLIPSIS}{end}"
 
 

@@ -248,13 +248,13 @@ def test_closing_the_mesh_during_put_or_get_leaks_nothing(agents: LocalAgents) -
 
     assert mesh.put(SPACE, {chain[0]: fill}).stored == 1
     mesh = agents.mesh("a")
-    opening = mesh._open
+    call = mesh._pool.call
 
-    def close_then_open(*args: Any) -> None:
+    def close_then_open(*args: Any) -> Any:
         mesh.close()
-        opening(*args)
+        return call(*args)
 
-    mesh._open = close_then_open  # type: ignore[method-assign]
+    mesh._pool.call = close_then_open  # a get's only call opens its namespace
     with mesh.get(SPACE, chain[:1]) as hit:
         assert torch.equal(hit[0], tensor(SPACE, 1))
     agents.wait_for(lambda: (s := a.store.stats()).leases == 0 and s.reserved_chunks == 0)
