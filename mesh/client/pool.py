@@ -97,11 +97,12 @@ class Pool:
     @contextmanager
     def borrow(self, space: Namespace | None = None) -> Iterator[AgentSocket]:
         """`take` a connection for one call."""
-        connection = self.take(space)
+        connection = self.take()
         # Keep the socket open even if another thread closes the connection: closing it would free the reserved arena
         # memory while this thread is still writing to it.
         connection.retain()
         try:
+            self._open(connection, space)
             yield connection
         finally:
             connection.release()
@@ -137,14 +138,11 @@ class Pool:
         one, up to the reply timeout. The caller must put it back."""
         connection = self._check_out()
         self.node = connection.welcome.node  # a restarted agent may have another name
-        if space is not None and space.id_bytes not in connection.spaces:
-            try:
-                request = protocol.OpenSpaceRequest(connection.next_id(), spaces.namespace_to_json(space))
-                self.call(connection, request, protocol.OpenSpaceReply)
-                connection.spaces.add(space)
-            except BaseException:
-                self.put_back(connection)
-                raise
+        try:
+            self._open(connection, space)
+        except BaseException:
+            self.put_back(connection)
+            raise
         return connection
 
     def put_back(self, connection: AgentSocket) -> None:
@@ -177,6 +175,12 @@ class Pool:
         """See `kvmesh.client.connection.forget_in_child`."""
         self._idle.clear()
         self._arenas = {}
+
+    def _open(self, connection: AgentSocket, space: Namespace | None) -> None:
+        if space is not None and space.id_bytes not in connection.spaces:
+            request = protocol.OpenSpaceRequest(connection.next_id(), spaces.namespace_to_json(space))
+            self.call(connection, request, protocol.OpenSpaceReply)
+            connection.spaces.add(space)
 
     def _check_out(self) -> AgentSocket:
         if self._closed or self._pid != os.getpid():
