@@ -125,7 +125,7 @@ def test_url_is_checked_and_the_agent_survives_the_engines_process_tree(host, li
 
 def test_new_agent_is_sized_and_a_running_one_keeps_its_settings(host):
     del host.environment["KVMESH_MEMORY"]
-    program = "import kvmesh.cli.launch.run as m; m.gpu_memory_bytes = lambda: 20 << 20; import kvmesh.cli"
+    program = "import kvmesh.cli.launch.agent_memory as m; m.gpu_memory_bytes = lambda: 20 << 20; import kvmesh.cli"
     command = [sys.executable, "-c", f"{program}; kvmesh.cli.main()", "run"]
     ran = subprocess.run(command, env=host.environment, capture_output=True, text=True, timeout=60)
 

@@ -13,16 +13,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvmesh.base.errors import KVMeshError, SettingsError
-from kvmesh.base.limits import ARENA_BYTES_DEFAULT
-from kvmesh.base.units import GIB, MIB
-from kvmesh.base.wording import size_text
 from kvmesh.cli.flags.node_flags import AgentNodeFlags, Config
 from kvmesh.cli.flags.options import AgentSocket, AsJson, ConfigFile, agent_socket, is_given, is_typed
 from kvmesh.cli.output.printing import human_bytes, print_json, print_line, print_note
 from kvmesh.cli.processes import AgentFlags
 from kvmesh.config.settings import AgentSettings, is_loopback, parse_address, parse_url, socket_default
-from kvmesh.node.host import gpu_memory_bytes
-from kvmesh.node.memory import host_memory_now, huge_pages_now
 
 if TYPE_CHECKING:
     from kvmesh.cli.launch.engines import EngineCommand
@@ -30,35 +25,6 @@ if TYPE_CHECKING:
 RUN_FLAGS_SHOWN: Final = ("config", "memory", "engine", "socket", "disk", "as_json")
 OWN_PARAMETERS: Final = ("command", "as_json")
 """The parameters of ``run`` that it does not pass to the agent."""
-
-
-PER_GPU_BYTE: Final = 1.6
-"""The cache should be twice the GPUs' KV cache. That is unknown until the engine has started, but takes at most about
-80 % of their memory."""
-
-
-def size_memory(*, huge_pages: bool) -> tuple[int, str]:
-    """The size of a new agent's cache on this host, by the rule in docs/vllm.md, and the reason for it."""
-    if huge_pages:
-        pages = huge_pages_now()
-        return memory_for(gpu_memory_bytes(), pages.available * pages.page_bytes)
-    return memory_for(gpu_memory_bytes(), host_memory_now().available_bytes)
-
-
-def memory_for(gpu_bytes: int, available_bytes: int) -> tuple[int, str]:
-    """The size for a host with so much memory, and the reason for it. The other half is left to the engines."""
-    wanted_bytes = _rounded(PER_GPU_BYTE * gpu_bytes) if gpu_bytes else ARENA_BYTES_DEFAULT
-    half_bytes = _rounded(available_bytes / 2)
-    rule = f"twice the KV cache of {size_text(gpu_bytes)} of GPUs" if gpu_bytes else "the default without a GPU"
-
-    if wanted_bytes <= half_bytes:
-        return wanted_bytes, rule
-    return half_bytes, f"half of the {size_text(available_bytes)} available; {rule} is {size_text(wanted_bytes)}"
-
-
-def _rounded(size_bytes: float) -> int:
-    unit = GIB if size_bytes >= GIB else MIB
-    return int(size_bytes // unit) * unit
 
 
 def run(
@@ -144,6 +110,7 @@ def _ensure_agent(context: typer.Context, settings: AgentSettings, config: Path 
 
 def _start_agent(context: typer.Context, settings: AgentSettings, config: Path | None) -> str:
     from kvmesh.cli.launch import host_agent
+    from kvmesh.cli.launch.agent_memory import size_memory
 
     flags = [*_typed_flags(context), f"--socket={settings.socket}"]
     why = "as configured"

@@ -6,10 +6,10 @@ import shlex
 import pytest
 
 from kvmesh.base.errors import SettingsError
+from kvmesh.cli.launch.agent_memory import memory_for
 from kvmesh.cli.launch.command_line import without_secrets
 from kvmesh.cli.launch.engine_url import derive_url
 from kvmesh.cli.launch.engines import engine_command
-from kvmesh.cli.launch.run import memory_for
 
 GIB = 1 << 30
 OURS = {"kv_connector": "MeshConnector", "kv_connector_module_path": "kvmesh.engines.vllm", "kv_role": "kv_both"}
