@@ -54,7 +54,7 @@ def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: py
 
             monkeypatch.setattr(node.views, "nodes", lambda: renamed(nodes()))
             monkeypatch.setattr(node.views.top, "document", renamed_top)
-            routes = Api(node.queries, node.discovery).routes()
+            routes = Api(node.queries, node.views, node.health, node.stats, node.discovery).routes()
             close = await server.serve(listening, Guard(lambda: [KEY], on_loopback=False), routes)
             stack.push_async_callback(close)
             await page.open(f"http://127.0.0.1:{listening.getsockname()[1]}/", width=380)

@@ -58,7 +58,7 @@ async def scene_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, width: int) 
         more_members: list[Any] = []
         nodes = node.views.nodes
         monkeypatch.setattr(node.views, "nodes", lambda: nodes() | {"nodes": nodes()["nodes"] + more_members})
-        api = Api(node.queries, node.discovery)
+        api = Api(node.queries, node.views, node.health, node.stats, node.discovery)
         close = await server.serve(listening, Guard(None, on_loopback=True), api.routes())
         try:
             await page.call("Page.enable")
