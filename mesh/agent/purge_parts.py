@@ -1,4 +1,4 @@
-"""Builds and connects the parts of an agent that apply purges. Runs on the agent's event loop."""
+"""The parts of an agent that apply purges, and how far its engines have followed. Runs on the event loop."""
 
 from __future__ import annotations
 
