@@ -86,4 +86,5 @@ def pytest_fixture_post_finalizer(fixturedef: pytest.FixtureDef[Any], request: p
 def _fail_if_leaked(owner: str, leaked: list[leaks.Resource]) -> None:
     if leaked:
         # Omit the traceback, which would show this plugin and not the code that leaked.
-        pytest.fail("\n  ".join([f"{owner} left behind:", *map(str, leaked)]), pytrace=False)
+        # pytest's summary shows only the first line, so that names a resource.
+        pytest.fail(f"{owner} left behind: " + "\n  ".join(map(str, leaked)), pytrace=False)

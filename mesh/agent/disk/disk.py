@@ -301,7 +301,7 @@ class Disk:
         eraser.resume()
         while eraser.task is not None:
             await asyncio.wait([eraser.task])
-        if eraser.has_failed:
+        if eraser.has_failed or self._is_closed:
             return set()
 
         places: set[int] = set()

@@ -194,7 +194,16 @@ class Offloader:
                 break
             await asyncio.wait(workers, timeout=RETRY_S)
 
-        self._ends_s = 0.0  # no further write starts
+        self.stop()
+
+    def stop(self) -> None:
+        """Start no further write."""
+        self._ends_s = 0.0
+
+    async def join(self) -> None:
+        """After `stop`, wait for the writes that are under way."""
+        if self._workers:
+            await asyncio.wait(self._workers.values(), timeout=DISK_END_S)
 
     def _place_soon(self) -> None:
         if self._timer is None:

@@ -389,7 +389,9 @@ class DiskTier:
 
     async def close(self) -> None:
         """Close all disks, without waiting for a hung one."""
+        self.offloader.stop()  # a later write would wait forever for a thread that has ended
         if all(await asyncio.gather(*(disk.close() for disk in self.disks))):
+            await self.offloader.join()
             await asyncio.gather(*self._bringing.values(), return_exceptions=True)
 
     # --- internals -------------------------------------------------------------------------------------------------

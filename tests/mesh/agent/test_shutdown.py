@@ -182,6 +182,25 @@ def test_waiting_for_a_disk_counts_toward_the_time_limit_of_writing_to_it(agents
     assert 0 < limit_s <= SHUTDOWN_S - 12
 
 
+def test_write_under_way_when_a_drained_agent_closes_its_disk_is_the_last(agents):
+    Node(agents, "peer", ())
+    node = Node(agents, join=("peer",), has_ephemeral_disks=True, shutdown_s=SHUTDOWN_S)
+    agents.wait_alive(node.agent, "peer")
+    [disk] = node.agent.disk.disks
+
+    with ThreadPoolExecutor(1) as thread:
+        with held_up("write") as began:
+            content.put(node.mesh, SPACE, IN_MEMORY)
+            assert began.wait(10)
+            agents.run(node.agent.leave())
+            stopping = thread.submit(node.stop)
+            agents.wait_for(lambda: disk._is_closed)
+        stopping.result()
+
+    agents.stop("peer")
+    assert agents.do(lambda: asyncio.all_tasks() - {asyncio.current_task()}) == set()
+
+
 @pytest.mark.usefixtures("without_free_space")
 def test_disk_that_fails_during_shutdown_logs_the_loss(agents, caplog, monkeypatch):
     def fail(*_):
