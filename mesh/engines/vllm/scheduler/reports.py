@@ -207,6 +207,7 @@ class Reporter:
         self._load = self._limits_and_blocks()
         self._memory_check = MemoryCheck(log)
         self._ask_peers_at = 0.0
+        self._told_revisions: set[str] = set()
         self._interval_s = ENGINE_TELL_S
         self._progress = serving.purges.progress() if serving.purges else None
         supervised_thread("kvmesh-reports", self._run).start()
@@ -350,6 +351,7 @@ class Reporter:
         report = self._about["report"] = self._health.add_to(report)
         self._interval_s = PAUSED_TELL_S if report.is_paused else ENGINE_TELL_S
         mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
+        self._told_revisions = {space.revision for space in served.values()}
         self._lookups.link.check_disks(mesh)
 
     def _load_terms(self, mesh: Mesh) -> LoadTerms:
@@ -383,6 +385,9 @@ class Reporter:
             _, first = slices[0]
             space = first.space
             part = first.part
+
+        if space is not None and space.revision not in self._told_revisions:
+            self._send_load(mesh, self._load)  # or the agent counts a new adapter's request for its base model
 
         self._ask_peers(mesh, space)
         chains = [self._checkpoints.chain(cache, source.keys, report.live_checkpoints) for cache, source in slices]

@@ -158,6 +158,28 @@ def test_a_request_is_stored_by_one_engine_and_loaded_by_another(start: Callable
     b.scheduler.request_finished_all_groups(second, ([],))
 
 
+def test_first_request_of_an_adapter_counts_for_the_adapter(start, agents, tmp_path, monkeypatch):
+    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.reports.ENGINE_LOAD_INTERVAL_S", 600.0)
+    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.reports.ENGINE_TELL_S", 600.0)
+    engine = start()
+    mesh = agents.mesh("a")
+    engine.step({})
+    engine.step({})
+    wait_until(mesh.models, 10, "the engine has reported its base model")
+
+    (tmp_path / "adapter_config.json").write_text("{}")
+    (tmp_path / "adapter_model.safetensors").write_text("weights")
+    request = request_of("first")
+    request.lora_request = Fields(lora_int_id=1, lora_name="sql", lora_path=str(tmp_path))
+    engine.scheduler.on_new_request(request)
+    assert engine.offered(request) == 0
+    engine.blocks["first"] = [*range(1, 8)]
+    engine.step({"first": 100})
+
+    [counted] = wait_until(lambda: mesh.recent_requests()["requests"], 10, "the request is reported")
+    assert counted["served_as"] == "sql"
+
+
 @pytest.mark.parametrize("is_recurrent", [False, True])
 def test_connector_marks_block_size_as_user_specified_for_recurrent_models(connector, tmp_path, is_recurrent):
     config = config_of(tmp_path, cache_config__user_specified_block_size=False)
