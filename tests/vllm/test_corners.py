@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
-import torch
-from safetensors.torch import save_file
 
 from tests.support.waiting import wait_until
+from tests.vllm.adapters import make_adapter
 from tests.vllm.conftest import Engines, ask_all
 from tests.vllm.servers import Server
 
@@ -28,21 +26,6 @@ def small(engines: Engines, tmp_path_factory: pytest.TempPathFactory) -> Iterato
     server = engines.servers.start("small", agent, flags=[*FLAGS, "--lora-modules", f"tuned={adapter}"])
     yield server
     server.stop()
-
-
-def make_adapter(folder: Path) -> Path:
-    """A random adapter for the queries and values of SmolLM2-135M."""
-    generator = torch.Generator().manual_seed(3)
-    weights = {}
-    for layer in range(30):
-        for name, size in (("q_proj", 576), ("v_proj", 192)):
-            place = f"base_model.model.model.layers.{layer}.self_attn.{name}.lora_"
-            weights[f"{place}A.weight"] = torch.randn(8, 576, generator=generator) * 0.2
-            weights[f"{place}B.weight"] = torch.randn(size, 8, generator=generator) * 0.2
-    save_file(weights, folder / "adapter_model.safetensors")
-    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 16, "target_modules": ["q_proj", "v_proj"]}
-    (folder / "adapter_config.json").write_text(json.dumps(config))
-    return folder
 
 
 def forget(server: Server, query: str = "") -> None:
