@@ -37,7 +37,7 @@ Label = Annotated[
 
 
 def put(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A safetensors file with tensors chunk.<i>.<name>.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A safetensors file with tensors chunk.INDEX.NAME.")],
     tokens: Annotated[Path, TOKENS],
     space: Annotated[Path, SPACE],
     pin: Annotated[bool, typer.Option("--pin", help="Protect the chunks from eviction until unpinned.")] = False,

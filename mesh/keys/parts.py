@@ -34,7 +34,9 @@ class Part:
     """A slice of every chunk of a namespace, for `Mesh.get(part=…)`. Create it with `Namespace.part`."""
 
     slice: Slice
+    """The bytes of a chunk that the part covers."""
     dtype: str
+    """The dtype of the view that a get returns."""
     shape: tuple[int, ...]
     """The shape of the view that a get returns, in elements of `dtype`."""
     stride: tuple[int, ...]
