@@ -33,48 +33,54 @@ nav:
   - Home: index.md
   - Get started:
       - Quick start: quick-start.md # the README's section, copied by tests/docs/site.py
+      - The life of a prompt: life-of-a-prompt.md
+  - Decide:
       - Will it help?: will-it-help.md
+      - Benchmarks: performance.md
       - Try it, and run a pilot: pilot.md
-  - "Guides: engines":
+      - Size a cluster: sizing.md
+  - Connect an engine:
       - vLLM: vllm.md
       - SGLang: sglang.md
       - transformers: transformers.md
-  - "Guides: routing":
-      - Route requests: routing.md
+      - Check the answers: answers.md
+  - Route requests:
+      - The router: routing.md
       - Gateways and other routers: gateways.md
       - Coding agents: coding-agents.md
       - Disaggregate prefill and decode: disaggregation.md
-  - "Guides: hit rate":
+  - Deploy:
+      - Kubernetes, systemd and others: deployment.md
+      - Security: security.md
+      - Platforms: platforms.md
+      - RDMA: rdma.md
+  - Operate:
+      - Runbook: runbook.md
+      - Monitor: monitoring.md
+      - Troubleshoot: troubleshooting.md
+      - Cache nodes, zones and quotas: cluster.md
+      - Delete data: purge.md
+  - Raise the hit rate:
       - Find prefix breaks: hit-rate.md
       - Offload to disk: disk.md
       - Retain and warm up: retention.md
       - RAG: rag.md
-  - "Guides: operations":
-      - Deploy: deployment.md
-      - Security: security.md
-      - RDMA: rdma.md
-      - Size a cluster: sizing.md
-      - Scaling, cache nodes and quotas: cluster.md
-      - Monitoring and the HTTP API: monitoring.md
-      - Delete data: purge.md
-      - Check the answers: answers.md
-      - Troubleshoot: troubleshooting.md
-  - Concepts:
-      - The life of a prompt: life-of-a-prompt.md
+  - Understand:
       - How vLLM loads and saves: vllm-concepts.md
       - How routing works: routing-concepts.md
-      - Architecture: architecture.md
-      - Benchmarks: performance.md
       - Glossary: glossary.md
   - Reference:
       - Commands and flags: cli.md
       - Connector settings: connector-settings.md
       - vLLM models and features: vllm-models.md
-      - Platforms: platforms.md
       - Python API: python-api.md
       - Metrics: metrics.md
-      - Disk format: disk-format.md
       - Compatibility: compatibility.md
+  - Internals:
+      - Architecture: internals/architecture.md
+      - Protocols: internals/protocols.md
+      - Stored formats: internals/formats.md
+      - What is tested: internals/tested.md
   - Project:
       - Changelog: project/CHANGELOG.md
       - Contributing: project/CONTRIBUTING.md

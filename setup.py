@@ -1,4 +1,4 @@
-"""Three top-level folders form one import package, ``kvmesh`` (see docs/architecture.md, "Packages")."""
+"""Three top-level folders form one import package, ``kvmesh`` (see docs/internals/architecture.md, "Packages")."""
 
 import os
 import shutil

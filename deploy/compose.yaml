@@ -1,6 +1,8 @@
 # Two engines on one host, each with its own GPU, share one KV cache and one endpoint, http://localhost:8000/v1:
 #   docker compose --file deploy/compose.yaml up
 # All services listen on loopback only, and need no --key-file: agent and router share a key in their volume.
+# Commands run beside the agent. This one prints the token for the web UI:
+#   docker compose --file deploy/compose.yaml exec agent kvmesh keygen --token /var/lib/kvmesh/user-7950.key
 # The agent's --memory suits two GPUs of 48 GB. For others, see "Size the agent's memory" in docs/vllm.md.
 
 x-kvmesh: &kvmesh

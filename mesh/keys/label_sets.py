@@ -35,7 +35,7 @@ _MARK_BYTES: Final = 4
 
 @functools.lru_cache(1024)
 def label_set(label: str) -> LabelSet:
-    """The Bloom filter for one label. An empty label gives `UNKNOWN`. docs/disk-format.md has the formula."""
+    """The Bloom filter for one label. An empty label gives `UNKNOWN`. docs/internals/formats.md has the formula."""
     if label in ("", UNREADABLE_LABEL):
         return UNKNOWN
 

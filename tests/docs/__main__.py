@@ -5,7 +5,7 @@
 | Markdown pages | links to a file or heading that does not exist; lines of more than 120 characters |
 | code in these pages | modules, files, tests, and commands of make and kvmesh that do not exist |
 | blocks of code | lines of more than 80 characters, except in output that is marked as ``text`` |
-| docs/architecture.md | main packages that it does not describe as their docstring does |
+| docs/internals/architecture.md | main packages that it does not describe as their docstring does |
 | mesh/, transport/, discovery/ | modules and files that a docstring or a comment names and that do not exist |
 
 Links to other sites are not followed.
@@ -160,7 +160,7 @@ def faults(root: Path) -> list[str]:
 
         text = path.read_text()
         found = list(wrong_names(project, text) if is_source else wrong_in_page(project, path, text))
-        if name == "docs/architecture.md":
+        if name == "docs/internals/architecture.md":
             found += wrong_packages(project, text)
         lines += [f"{name}:{text.count(chr(10), 0, offset) + 1}: {message}" for offset, message in sorted(found)]
     return lines

@@ -36,7 +36,7 @@ def on_files(files, config):
     """Add to the docs site a quick start page, and every file outside docs/ that is reachable through links."""
     files.append(File.generated(config, QUICK_START, content=HEADING.sub(r"\1\2", quick_start())))
 
-    pages = sorted(DOCS.glob("*.md"))
+    pages = sorted(DOCS.rglob("*.md"))
     for page in pages:
         for path, _ in LINK.findall(page.read_text()):
             target = page_or_file(page.parent / path)

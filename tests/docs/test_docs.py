@@ -10,11 +10,12 @@ from tests.docs.__main__ import faults
 
 PROJECT = {
     "Makefile": "test: setup\n",
-    "README.md": "See [the parts](docs/architecture.md#the-parts-of-it), [here](#use) and [there](https://x.example/y).\n"
+    "README.md": "See [the parts](docs/internals/architecture.md#the-parts-of-it), [here](#use)\n"
+    "and [there](https://x.example/y).\n"
     "# Use\n`make test`, `kvmesh nodes --json`, `python -m benchmarks.wire`, `python -m vllm.server`, `plan.py`,\n"
     "`kvmesh.store.disk`, `kvmesh.connect()`, `kvmesh.transport.Want`, `mesh/store/*.py`, `T.json`, `/metrics`\n"
     f"<!-- Generated -->\n{'x' * 121}\n<!-- end -->\n",
-    "docs/architecture.md": "# The parts, of it\n| `mesh` | The node |\n| `mesh/store` | What is kept |\n"
+    "docs/internals/architecture.md": "# The parts, of it\n| `mesh` | The node |\n| `mesh/store` | What is kept |\n"
     "| `transport` | Moves bytes |\n`test_eviction`\n",
     "benchmarks/wire.py": "",
     "mesh/__init__.py": '"""The node.\n\nMore.\n"""\n__all__ = ["connect"]\n',
@@ -43,7 +44,11 @@ def test_docs_checker_reports_nothing_for_correct_docs(root: Path) -> None:
     ("page", "text", "fault"),
     [
         ("README.md", "[x](docs/gone.md)", "a link to nothing: docs/gone.md"),
-        ("README.md", "[x](docs/architecture.md#gone)", "a link to nothing: docs/architecture.md#gone"),
+        (
+            "README.md",
+            "[x](docs/internals/architecture.md#gone)",
+            "a link to nothing: docs/internals/architecture.md#gone",
+        ),
         ("README.md", "[x](#gone)", "a link to nothing: #gone"),
         ("README.md", "x" * 121, "a line of 121 characters"),
         ("README.md", "`kvmesh.store.gone`", "there is no kvmesh.store.gone"),
@@ -52,7 +57,7 @@ def test_docs_checker_reports_nothing_for_correct_docs(root: Path) -> None:
         ("README.md", "`mesh/store/gone.py`", "there is no mesh/store/gone.py"),
         ("README.md", "`mesh/gone`", "there is no mesh/gone"),
         ("README.md", "`gone.py`", "there is no gone.py"),
-        ("docs/architecture.md", "`test_gone`", "there is no test_gone"),
+        ("docs/internals/architecture.md", "`test_gone`", "there is no test_gone"),
         ("README.md", "`make gone`", "there is no make gone"),
         ("README.md", "```\nmake test\nkvmesh gone --json\n```", "there is no kvmesh gone"),
         ("README.md", "`python -m benchmarks.gone`", "there is no python -m benchmarks.gone"),
@@ -80,7 +85,7 @@ def test_package_descriptions_in_architecture_page_must_match_docstrings(root: P
     (root / "mesh/keys/__init__.py").write_text('"""What names a chunk."""\n')
     (root / "transport/__init__.py").write_text("class Want: ...\n")
     assert faults(root) == [
-        "docs/architecture.md:1: mesh/keys is not described as in its docstring: 'What names a chunk.'",
-        "docs/architecture.md:3: mesh/store is not described as in its docstring: 'What was kept.'",
-        "docs/architecture.md:4: transport is not described as in its docstring: ''",
+        "docs/internals/architecture.md:1: mesh/keys is not described as in its docstring: 'What names a chunk.'",
+        "docs/internals/architecture.md:3: mesh/store is not described as in its docstring: 'What was kept.'",
+        "docs/internals/architecture.md:4: transport is not described as in its docstring: ''",
     ]

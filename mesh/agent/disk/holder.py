@@ -1,4 +1,4 @@
-"""Which agent has opened a disk last. docs/disk-format.md describes the file ``holder``.
+"""Which agent has opened a disk last. docs/internals/formats.md describes the file ``holder``.
 
 The lock alone does not keep a second agent out: on some shared file systems it stays within a host, and NFS revokes it
 during a long partition. So an agent writes its name into ``holder`` once it has the lock, and reads the file again

@@ -1,6 +1,6 @@
 """Serializes a disk's header and its records (per-chunk metadata), in version 1 of the on-disk format.
 
-docs/disk-format.md describes the format. Later releases must be able to read it.
+docs/internals/formats.md describes the format. Later releases must be able to read it.
 
 Pure functions.
 """

@@ -1,4 +1,4 @@
-"""A file of provenance or of purges: a header, then one JSON line for each fact. docs/disk-format.md describes both.
+"""A file of provenance or of purges: a header, then one JSON line for each fact (docs/internals/formats.md).
 
 Facts are appended, and the file is replaced when it has grown or a label is forgotten. A torn last line is ignored.
 Each write is synced. On a disk, a namespace is thus saved before the records of its chunks, which use the same thread.

@@ -1,4 +1,4 @@
-"""A copy of the purge log in a state folder or on a disk. docs/disk-format.md describes the file.
+"""A copy of the purge log in a state folder or on a disk. docs/internals/formats.md describes the file.
 
 A file names the cluster that it was written in. Another cluster ignores its entries: a disk from a test cluster would
 otherwise bring that cluster's ``--all`` along. Runs on the event loop.
