@@ -54,7 +54,8 @@ class Engine:
     def put(self, seed, chunks=PROMPT_CHUNKS):
         """`Mesh.put` needs torch."""
         keys = chain(seed, chunks)
-        with self.mesh._pool.borrow(SPACE) as connection:
+        borrow = getattr(self.mesh, "_connection", None) or self.mesh._pool.borrow  # the first is the last release's
+        with borrow(SPACE) as connection:
             offsets = self.mesh._reserve(connection, SPACE, keys, pin=False, ttl_s=None, label="", beside=())
             checksums = []
             for key, offset in zip(keys, offsets, strict=True):
