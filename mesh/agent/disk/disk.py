@@ -297,11 +297,8 @@ class Disk:
 
         `spare`: the keys of the chunks that take only free space.
         """
-        volume, records, eraser, *_ = self._files
-        eraser.resume()
-        while eraser.task is not None:
-            await asyncio.wait([eraser.task])
-        if eraser.has_failed or self._is_closed:
+        volume, records, *_ = self._files
+        if not await self._wait_for_eraser():
             return set()
 
         places: set[int] = set()
@@ -527,6 +524,14 @@ class Disk:
         hottest_first = (chunk.key for chunk in reversed(staying))
         self.index.retain([key for key in hottest_first if key in table.pinned or key in table.kept], pins=True)
         self.save_records(outdated)
+
+    async def _wait_for_eraser(self) -> bool:
+        """Returns whether chunks may be written then: the erasure has not failed, and the disk is still open."""
+        eraser = self._files.eraser
+        eraser.resume()
+        while eraser.task is not None:
+            await asyncio.wait([eraser.task])
+        return not (eraser.has_failed or self._is_closed)
 
     def _mark_in_use(self) -> None:
         self._files.records.mark(min(self._files.verifier.consistency, Consistency.ORDERED))
