@@ -59,7 +59,7 @@ import kvmesh
 
 with kvmesh.connect_cluster() as cluster:
     print(cluster.problems())
-    cluster.purge(salt="acme-7f3k")
+    print(cluster.purge(salt="acme-7f3k", dry_run=True))
 ```
 
 To store and load tensors, on a host with an agent:
