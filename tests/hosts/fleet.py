@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import select
 import shutil
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from tests.vllm.servers import PYTHON
 HOSTS = {"node1": 2, "node2": 3, "router": 4, "laptop": 5}
 ISOLATED = ("unshare", "--uts", "--pid", "--kill-child", "--mount-proc")
 """A host's background processes end with its PID namespace."""
+COMMAND_S_MAX = 300
 PROMPT = " ".join(map(str, range(300)))
 
 
@@ -30,6 +32,7 @@ class Fleet:
 
         names = [f"{self._cables.address(number)} {name}\n" for name, number in HOSTS.items()]
         (self._folder / "hosts").write_text("".join(["127.0.0.1 localhost\n", *names]))
+        self._running = set()
         self._shells = {name: self._open_shell(name) for name in HOSTS}
 
     def home(self, host):
@@ -49,14 +52,18 @@ class Fleet:
     def start(self, host, command):
         """Run a command in the background, with a new log. Returns its pid on that host."""
         (self._folder / f"{host}.log").write_text("")
-        return self._type(host, f"{command.strip()} </dev/null >>../{host}.log 2>&1 & echo $!")
+        pid = self._type(host, f"{command.strip()} </dev/null >>../{host}.log 2>&1 & echo $!")
+        self._running.add((host, pid))
+        return pid
 
     def wait_for_exit(self, host, pid):
         self._type(host, f"wait {pid}; echo $?")
+        self._running.remove((host, pid))
 
     def wait_for(self, host, text):
         def has_logged():
-            assert self._type(host, "kill -0 $!; echo $?") == "0", self.logs()
+            for owner, pid in self._running:
+                assert self._type(owner, f"kill -0 {pid}; echo $?") == "0", self.logs()
             return text in (self._folder / f"{host}.log").read_text()
 
         try:
@@ -85,6 +92,9 @@ class Fleet:
         """Give the host's shell a command that prints one line, and return that."""
         shell = self._shells[host]
         print(line, file=shell.stdin, flush=True)
+
+        has_ended, _, _ = select.select([shell.stdout], [], [], COMMAND_S_MAX)
+        assert has_ended, f"{line}\ndid not end on {host}{self.logs()}"
         return shell.stdout.readline().strip()
 
     def _open_shell(self, host):
