@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import tarfile
 import urllib.request
 from contextlib import ExitStack
@@ -40,6 +41,13 @@ def commit(source: Path) -> str:
 
 def version_of(source: Path, **variables: str) -> str:
     return run(sys.executable, "setup.py", "--version", cwd=source, **variables)
+
+
+def put_get(venv: Path, socket: Path) -> str:
+    """Run that example with the kvmesh in `venv`. It borrows the tests' torch, as a user would have an engine's."""
+    libraries = [sysconfig.get_path("purelib", vars={"base": base}) for base in (venv, sys.prefix)]
+    variables = {"KVMESH_SOCKET": str(socket), "PYTHONPATH": os.pathsep.join(libraries)}
+    return run(venv / "bin/python", ROOT / "examples/put_get.py", cwd=venv, **variables)
 
 
 @pytest.fixture
@@ -88,7 +96,7 @@ def test_version_without_git_history_comes_from_env_var_or_fallback(source: Path
 @pytest.mark.skipif("KVMESH_TEST_INSTALL" not in os.environ, reason="it downloads packages: make test-install")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("origin", ["wheel", "git"])
-def test_plain_install_is_small_and_runs_the_nodes_and_replay(source: Path, tmp_path: Path, origin: str) -> None:
+def test_plain_install_is_small_and_runs_replay_and_a_mesh(source: Path, tmp_path: Path, origin: str) -> None:
     run(sys.executable, "-m", "venv", tmp_path / "plain")
     pip, kvmesh = tmp_path / "plain/bin/pip", tmp_path / "plain/bin/kvmesh"
     if origin == "git":
@@ -111,9 +119,9 @@ def test_plain_install_is_small_and_runs_the_nodes_and_replay(source: Path, tmp_
 
     with ExitStack() as stack:
 
-        def start(role: str, *flags: str) -> dict[str, str]:
+        def start(role: str, name: str, *flags: str) -> dict[str, str]:
             ports = ["--mesh-port=0", "--gossip-port=0", "--http-port=0"]
-            command = [kvmesh, role, f"--name={role}", f"--state-dir={tmp_path}", "--json", *ports, *flags]
+            command = [kvmesh, role, f"--name={name}", f"--state-dir={tmp_path}", "--json", *ports, *flags]
             process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, cwd=tmp_path))
             stack.callback(process.send_signal, signal.SIGTERM)
             return json.loads(process.stdout.readline())
@@ -122,10 +130,15 @@ def test_plain_install_is_small_and_runs_the_nodes_and_replay(source: Path, tmp_
             nodes = json.loads(run(kvmesh, "nodes", "--agent=a.sock", "--json", cwd=tmp_path))["nodes"]
             return {node["name"]: node["version"] for node in nodes}
 
-        agent = start("agent", "--memory=16MiB", "--socket=a.sock", f"--disk={tmp_path}:64MiB")
-        start("controller", "--join", agent["gossip_address"])
-        start("router", "--join", agent["gossip_address"], "--port=0")
-        wait_until(lambda: versions() == dict.fromkeys(("agent", "controller", "router"), expected), 30, "all join")
+        agent = start("agent", "a", "--memory=16MiB", "--socket=a.sock", f"--disk={tmp_path}:64MiB")
+        start("agent", "b", "--join", agent["gossip_address"], "--memory=16MiB", "--socket=b.sock")
+        start("controller", "controller", "--join", agent["gossip_address"])
+        start("router", "router", "--join", agent["gossip_address"], "--port=0")
+        wait_until(lambda: versions() == dict.fromkeys(("a", "b", "controller", "router"), expected), 30, "all join")
+
+        assert "stored 3 new chunks" in put_get(tmp_path / "plain", tmp_path / "a.sock")
+        assert "found 3 of 3 chunks, 3 of them fetched from peers" in put_get(tmp_path / "plain", tmp_path / "b.sock")
+
         for name in ("map", "top"):
             run(kvmesh, name, "--agent=a.sock", cwd=tmp_path)
         with urllib.request.urlopen(f"http://{agent['http_address']}/metrics") as response:
