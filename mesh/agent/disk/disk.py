@@ -108,6 +108,8 @@ class Disk:
         self._members = members
         self.is_held_back = False
         """The disk neither serves nor takes chunks, because it has yet to apply the purge log."""
+        self.is_new = False
+        """Whether this agent has found the disk without a byte of any chunk."""
 
         self._agent = agent
         self._retention = retention
@@ -247,6 +249,7 @@ class Disk:
             return []
 
         self.index = index
+        self.is_new = contents.is_new
         self._opened = self._new_files(volume, contents)
         self._files.eraser.add(contents.to_erase)
 

@@ -123,6 +123,8 @@ class Contents(NamedTuple):
     marker: int | None
     """The number of the marker record, if there is one."""
     consistency: Consistency
+    is_new: bool
+    """Whether the data file was empty."""
 
 
 class _Records(NamedTuple):
@@ -178,7 +180,7 @@ def load(volume: Volume, extents: ExtentAllocator) -> Contents:
 
     chunks = _chunks_coldest_first(table, live)
     to_erase = list(_to_erase(table, dead, extents))
-    return Contents(table, chunks, free_records, to_erase, marker, consistency)
+    return Contents(table, chunks, free_records, to_erase, marker, consistency, is_new=not old_bytes)
 
 
 def _classify(table: memoryview, data_bytes: int) -> _Records:

@@ -140,6 +140,11 @@ class NodePurger:
     async def open_disk(self, disk: Disk, file: LogFile) -> None:
         """Apply what a disk has missed, and only then let it serve."""
         applied = set(file.erased)
+        # A new disk has nothing to erase. It records that first, or a crash would expose its chunks to past purges.
+        if disk.is_new and (past := self._log.tombstones.keys() - self._pending.keys()):
+            file.note_erased(past)
+            await file.flush(SAVE_S)
+
         while missed := [tombstone for id_, tombstone in self._log.tombstones.items() if id_ not in applied]:
             await self._delete(missed, [disk.index])
             applied.update(tombstone.id for tombstone in missed)

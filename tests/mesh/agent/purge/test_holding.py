@@ -388,3 +388,17 @@ def test_new_agent_keeps_what_it_stores_right_after_its_start(agents, monkeypatc
     log = new.agent.node.purges.log
     agents.wait_for(lambda: log.tombstones and not any(map(purges.is_busy, log.tombstones.values())))
     assert new.count(keys) == 4
+
+
+def test_new_disk_keeps_its_first_chunks_after_a_crash(agents, monkeypatch):
+    """The agent is killed before it has erased anything, which takes seconds on a share."""
+    node = Node(agents, disks=())
+    node.mesh.purge(all=True)
+    node.stop()
+    monkeypatch.setattr(purger.NodePurger, "erase", lambda _: asyncio.Event().wait())
+
+    node = Node(agents)
+    node.put(keys := chain(0))
+    node.resume(node.snapshot())
+
+    assert node.count(keys) == 4
