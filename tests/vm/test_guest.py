@@ -36,9 +36,9 @@ CHECKS = [
     "numa.container_on_one_socket_warns",
     "numa.rdma_registration_keeps_the_arena_spread",
     "numa.numactl_and_cpuset_are_kept",
-    "numa.arena_larger_than_the_sockets_starts_and_warns",
     "numa.huge_pages_are_spread_over_the_sockets",
     "numa.huge_pages_on_the_gpu_are_reported",
+    "numa.arena_larger_than_the_sockets_starts_and_warns",  # last: it leaves the memory too fragmented for huge pages
 ]
 
 

@@ -89,7 +89,7 @@ def _huge_pages(*counts):
     shell("echo 3 > /proc/sys/vm/drop_caches")
     for file, count in zip(files, counts, strict=True):
         file.write_text(str(count))
-    assert _by_node("HugePages_Free") == list(counts)
+    assert _by_node("HugePages_Free") == list(counts), f"the kernel has reserved only {_by_node('HugePages_Free')}"
 
     yield
     shell("sysctl -q vm.nr_hugepages=0")
