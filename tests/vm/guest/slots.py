@@ -36,15 +36,15 @@ def start_at_once(kind, folder, *names):
 
 
 def check_takeover(kind, folder):
-    """`folder`: the slots' folder on the server."""
-    agents = start_at_once(kind, folder, "a1", "a2", "a3")
+    """`folder`: the slots' folder on the server. Each kind has its own names, since a name keeps its purge log."""
+    agents = start_at_once(kind, folder, *(f"{kind}-a{host}" for host in (1, 2, 3)))
     assert sorted(Path(agent.disk()["path"]).name for agent in agents) == ["0", "1", "2"]
 
     prompts = [agent.write(chain(10 * agent.host + number, 8)) for agent in agents for number in range(2)]
     for agent in agents:
         agent.kill()
 
-    agents = start_at_once(kind, folder, "b1", "b2", "b3")
+    agents = start_at_once(kind, folder, *(f"{kind}-b{host}" for host in (1, 2, 3)))
     for keys in prompts:
         agents[0].wait_for_index(keys)
     hits = [agents[0].get(keys, deadline_s=60) for keys in prompts]
