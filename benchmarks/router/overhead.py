@@ -8,6 +8,7 @@ cores. `large_fleet` has the sections for large fleets.
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import shutil
@@ -227,6 +228,7 @@ def latency(rounds: int) -> list[Figure]:
         return clients
 
     with deployed() as deployment:
+        gc.freeze()  # a full collection stalls this client for 0.1 s, which would count as the proxy's latency
         ours, theirs = asyncio.run(measure(deployment))
 
     rows = []
