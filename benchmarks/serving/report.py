@@ -83,10 +83,10 @@ def text(report: Mapping[str, Any]) -> str:
 
 
 def _machines(rows: Sequence[Row]) -> list[Mapping[str, Any]]:
-    """Each kind of machine among the runs, as it was before its first run."""
-    first: dict[tuple[str, int], Mapping[str, Any]] = {}
+    """Each kind of machine and Python among the runs, as it was before its first run."""
+    first: dict[tuple[str, int, str], Mapping[str, Any]] = {}
     for machine in sorted((row["machine"] for row in rows), key=lambda machine: machine["time"]):
-        first.setdefault((machine["cpu"], machine["cores"]), machine)
+        first.setdefault((machine["cpu"], machine["cores"], machine["python"]), machine)
     return [*first.values()]
 
 

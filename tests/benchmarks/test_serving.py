@@ -594,6 +594,13 @@ def test_report_of_one_machine_joins_the_runs_of_another(tmp_path, capsys):
     assert all(cpu in report.text(document) for cpu in ("another CPU", HERE["cpu"]))
 
 
+def test_report_names_each_python_on_one_kind_of_cpu():
+    earlier = replace(timed("offload-sticky", "agents", 2.0), machine=HERE | {"python": "3.11.2"})
+    printed = report.text(document_of([earlier, timed("kvmesh-router", "agents", 1.0)]))
+
+    assert all(version in printed for version in ("3.11.2", HERE["python"]))
+
+
 @pytest.mark.parametrize(
     ("content", "error"),
     [(None, "has no results"), ("[]", "is not the output of --json"), ('{"testbed": "", "runs": []}', "other engines")],
